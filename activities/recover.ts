@@ -4,12 +4,12 @@ import type { RecoveryReport } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { createSource } from '../src/pipeline/read.ts'
 import { withProgress } from './context.ts'
+import { offerTables } from './copy-back.ts'
 import { type Base, type BaseWish, findBase } from './find-base.ts'
 import type { InPlace } from './in-places.ts'
 import { destroyInstances, instanceDir, instanceFolders, withOwnInstance } from './instances.ts'
 import { hostsOfSource } from './placement.ts'
 import { openSource, repositoryOf, type Services } from './services.ts'
-import { tablesBack } from './tables-back.ts'
 
 interface RecoverInput {
   source: string
@@ -61,7 +61,13 @@ export function createRecoverActivities(services: Services) {
               { object: source },
             )
           const { connection, database } = restored.target
-          const back = await tablesBack(services, { source, instance: own.instance, connection, tables: input.tables })
+          const back = await offerTables(services, {
+            source,
+            instance: own.instance,
+            connection,
+            tables: input.tables,
+            signal: context.signal,
+          })
           return {
             source,
             instance: own.instance,

@@ -1,4 +1,5 @@
 /** A recovery point brought back: checked before anything is touched, made aside, then swapped in. */
+import { isPostgres, type SourceConfig } from '../src/config/schema.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Manifest } from '../src/core/records.ts'
@@ -6,11 +7,11 @@ import type { ArtifactSource, RestoreChoice, SourceDriver, Swapped } from '../sr
 import { createSource } from '../src/pipeline/read.ts'
 import { type Surroundings, surroundingsOf } from './applications.ts'
 import { hostHere, type RunningContext, withProgress } from './context.ts'
+import { offerTables } from './copy-back.ts'
 import { switchWal } from './find-base.ts'
 import { instanceDir, withOwnInstance } from './instances.ts'
 import { refuseOwnDatabase } from './own-database.ts'
-import { openSource, type Services } from './services.ts'
-import { tablesBack } from './tables-back.ts'
+import { openSource, type Services, sourceOf } from './services.ts'
 
 interface Point {
   source: string
@@ -57,10 +58,12 @@ export function createRestoreActivities(services: Services) {
       afterwards?: string[]
     }> {
       const { source } = place
+      const { tables, ...ofDriver } = choice
+      if (tables) requireTables(sourceOf(config, source), source, target)
       // Before the point is read: what no restore of this source would do is refused, whichever repository is away.
       const over = target === 'live' ? await live(source, hostHere()) : undefined
       const { manifest, artifacts } = await read(place)
-      if (Object.keys(choice).length > 0) refuseUnknown(await services.repositoryDriver(source), source, choice)
+      if (Object.keys(ofDriver).length > 0) refuseUnknown(await services.repositoryDriver(source), source, ofDriver)
       if (!over) return { fingerprint: '' }
       // A moment of seconds ago would be refused as out of range.
       if (choice.to !== undefined) await switchWal(services, source)
@@ -140,19 +143,32 @@ async function restoreBeside(services: Services, context: RunningContext, beside
   const driver = await services.repositoryDriver(source, host)
   const place = { dir: instanceDir(services, source, beside.instance), instance: beside.instance }
   return withOwnInstance(context, driver, place, async ({ dir, instance }) => {
-    const { target, bytes, notes, warnings } = await driver.restore(context, manifest, stored, { dir, promote: true, choice })
+    const { target, bytes, notes, warnings: lacking = [] } = await driver.restore(context, manifest, stored, { dir, promote: true, choice })
     const { connection, database, connect } = target
-    const tables = driver.kind === 'postgres-logical' ? choice.parts : undefined
-    const back = tables && (await tablesBack(services, { source, instance, connection, tables }))
+    const offered = await offerTables(services, { source, instance, connection, tables: choice.tables, signal: context.signal })
+    const warnings = [...lacking, ...offered.warnings]
     return {
       ...{ source, id, target: 'beside', instance, ...(host !== undefined && { host }), connection },
-      ...{ ...(connect !== undefined && { connect }), database, bytes, ...(back && { tables: back.tables }) },
-      ...{ ...(notes && { notes }), ...(warnings && { warnings }) },
+      ...{ ...(connect !== undefined && { connect }), database, bytes, ...(choice.tables && { tables: offered.tables }) },
+      ...{ ...(notes && { notes }), ...(warnings.length > 0 && { warnings }) },
     }
   })
 }
 
 const withoutProjections = (around: Surroundings | undefined): Surroundings | undefined => around && { ...around, projections: [] }
+
+function requireTables(config: SourceConfig, source: string, target: 'beside' | 'live'): void {
+  if (!isPostgres(config))
+    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source}: it is not a PostgreSQL source`, {
+      object: source,
+      next: 'choose what to restore with --part',
+    })
+  if (target === 'live')
+    throw new HoldfastError('INPUT_INVALID', `Cannot restore a table of ${source} in place: that replaces the whole database`, {
+      object: source,
+      next: 'restore it to a new instance (leave out --in-place), then copy it back',
+    })
+}
 
 /** Ignored, a choice would let somebody believe that it was heeded. */
 function refuseUnknown({ kind, capabilities }: Pick<SourceDriver, 'kind' | 'capabilities'>, source: string, choice: RestoreChoice): void {

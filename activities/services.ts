@@ -27,7 +27,7 @@ export interface Services {
   driver(source: string, host?: string): Promise<SourceDriver>
   /** The same for what needs only the repository, which has to work while no side takes writes: as it is on `host`. */
   repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
-  /** Where a source is now, or is configured to be while no side takes writes; without its password, for commands that people read. */
+  /** The connection of a PostgreSQL source, with its password; in a failover group, to the primary. */
   liveConnection(source: string): Promise<string>
   limits(repository: string): RepositoryLimits
   /** Folder of this worker for scratch instances. */

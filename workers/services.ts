@@ -9,7 +9,6 @@ import { named } from '../src/config/named.ts'
 import { type Config, isPostgres, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { openSigner } from '../src/config/signer.ts'
-import { HoldfastError } from '../src/core/errors.ts'
 import type { DriverWiring, SourceDriver } from '../src/drivers/driver.ts'
 import { formatConnection, parseConnection } from '../src/drivers/postgres-common/connect.ts'
 import { DRIVERS } from '../src/drivers/registry.ts'
@@ -46,7 +45,7 @@ function wire(config: Config): Omit<WiredServices, 'client'> {
     catalog: (repository) => once(catalogs, repository, () => openCatalog(config, store(repository))),
     driver: (source, host) => createDriver(config, source, host),
     repositoryDriver: (source, host) => createRepositoryDriver(config, source, host),
-    liveConnection: (source) => liveConnection(config, source),
+    liveConnection: (source) => connectionOf(config, source),
     limits: createLimits(config.repositories),
     scratchRoot: (source) => source.scratchDir ?? tmpdir(),
     async close() {
@@ -97,13 +96,3 @@ async function connectionOf(config: Config, name: string): Promise<string> {
 
 const connectionTo = async ({ address, port }: SiteConfig, source: SourceConfig): Promise<string> =>
   formatConnection({ ...parseConnection(await configuredConnection(source)), host: address, port: String(port) })
-
-/** While no side of a pair takes writes, what is configured: it is for a command that somebody runs later. */
-async function liveConnection(config: Config, name: string): Promise<string> {
-  const live = await connectionOf(config, name).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'SOURCE_UNREACHABLE') return configuredConnection(sourceOf(config, name))
-    throw error
-  })
-  const { password: _, ...words } = parseConnection(live)
-  return formatConnection(words)
-}

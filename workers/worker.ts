@@ -16,6 +16,7 @@ import { createMigrateActivities } from '../activities/migrate.ts'
 import { createNotifyActivities } from '../activities/notify.ts'
 import { createPairActivities } from '../activities/pair.ts'
 import { createProofActivities } from '../activities/proof.ts'
+import { createCopyBackActivities } from '../activities/copy-back.ts'
 import { createRecoverActivities } from '../activities/recover.ts'
 import { createRestoreActivities } from '../activities/restore.ts'
 import { createRetentionActivities } from '../activities/retention.ts'
@@ -90,6 +91,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
     ...createRecoverActivities(services),
+    ...createCopyBackActivities(services),
     ...createRestoreActivities(services),
     ...createMigrateActivities(services),
     ...createSetActivities(services),

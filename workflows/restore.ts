@@ -178,9 +178,10 @@ async function findPoint(input: ReturnType<typeof parseInput<'restore'>>, heavy:
 }
 
 /** Nothing at all where nothing was chosen: the activities are then asked as ever. */
-function choiceOf({ parts, into, mode, to, toSequence }: RestoreInput): { choice?: RestoreChoice } {
+function choiceOf({ parts, tables, into, mode, to, toSequence }: RestoreInput): { choice?: RestoreChoice } {
   const choice = {
     ...(parts && { parts }),
+    ...(tables && { tables }),
     ...(into !== undefined && { into }),
     ...(mode && { mode }),
     ...(to !== undefined && { to }),

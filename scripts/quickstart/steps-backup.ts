@@ -1,6 +1,6 @@
 /** Steps 2 to 6: a database with a writer, schedules, two backups, two proofs, a mistake and its repair. */
+import { copyBackCommand } from '../../src/core/commands.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
@@ -67,10 +67,9 @@ export async function prove(session: Session): Promise<string> {
 /** A committed DELETE and DROP, then the database as it was just before, beside the live one. */
 export async function mistake(session: Session): Promise<string> {
   const { primary } = session
-  const before = await primary.query(
-    'select (select count(*) from price_list) as prices, (select count(*) from pgbench_branches) as branches ',
-  )
-  const expected = Number(before[0]?.['prices']) + Number(before[0]?.['branches'])
+  const countRows = async () =>
+    Number((await primary.query('select (select count(*) from price_list) + (select count(*) from pgbench_branches) as n'))[0]?.['n'])
+  const expected = await countRows()
   const [{ at }] = (await primary.query(
     'select to_char(clock_timestamp() at time zone \'UTC\', \'YYYY-MM-DD"T"HH24:MI:SS.US"Z"\') as at',
   )) as [{ at: string }]
@@ -89,19 +88,11 @@ export async function mistake(session: Session): Promise<string> {
     rowsExpected: expected,
     rowsFound: found,
   }
-  for (const { name, rows, copyBack } of report.tables) {
-    session.say(`copying ${name} back: ${rows} rows`)
-    await run({ program: 'bash', args: ['-o', 'pipefail', '-c', copyBack] }, { timeoutMs: 120_000, signal: session.signal })
-  }
-  await until(
-    async () => {
-      const [row] = await primary.query(
-        'select (select count(*) from price_list) as prices, (select count(*) from pgbench_branches) as branches',
-      )
-      return Number(row?.['prices']) + Number(row?.['branches']) === expected
-    },
-    { timeoutMs: 10_000, what: 'the rows to be back in the live database' },
-  )
+  const tables = report.tables.map(({ name }) => name)
+  session.say(copyBackCommand('shop', report.instance, tables))
+  await runWorkflow(session, 'copyBack', { source: 'shop', instance: report.instance, tables, requestedBy: 'quickstart' })
+  const back = await countRows()
+  if (back !== expected) throw new Error(`the live database has ${back} of ${expected} rows after the copy-back`)
   await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
   return `${found} of ${expected} rows back, replay stopped at ${session.report.pitr.stoppedAt}`
 }

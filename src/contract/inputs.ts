@@ -67,6 +67,7 @@ export const restoreInput = z.strictObject({
   confirm: z.string().optional().describe('restore in place: the fingerprint of the live system that is replaced'),
   safetyBackup: z.boolean().default(true).describe('false: do not back up the live system before it is replaced'),
   parts: z.array(z.string().min(1)).min(1).optional().describe('restore only these parts of the recovery point'),
+  tables: z.array(z.string().min(1)).min(1).optional().describe('PostgreSQL: restore these tables, and show what copyBack would change'),
   into: z.string().min(1).optional().describe('restore to another place than that of the source'),
   mode: z.enum(['empty', 'replace', 'upsert']).optional().describe('what happens to existing data'),
   to: z
@@ -123,6 +124,17 @@ export const discardInput = z.strictObject({
   instance: z.string().min(1, 'use the name that the recovery printed, like pitr-20260115T120000000Z'),
   host: z.string().min(1).optional().describe('the host that has it; by default every host of the source is asked'),
 })
+export const copyBackInput = discardInput
+  .extend({
+    tables: z.array(z.string().min(1)).min(1, 'name a table, like public.orders'),
+    into: z.string().min(1).optional().describe('create a table of this name with all rows, and leave the live one alone'),
+    triggers: z.boolean().default(true).describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+    requestedBy: person,
+  })
+  .refine(({ into, tables }) => into === undefined || tables.length === 1, {
+    error: 'a new table takes the rows of one table only',
+    path: ['into'],
+  })
 export const failoverInput = z.strictObject({
   group,
   mode: z.enum(['planned', 'unplanned']),
@@ -196,13 +208,14 @@ export type BackupSetInput = z.input<typeof backupSetInput>
 export type VerifyRestoreInput = z.infer<typeof verifyRestoreInput>
 export type RestoreInput = z.infer<typeof restoreInput>
 /** What of a point is wanted, where, and over what. */
-export type RestoreChoice = Pick<RestoreInput, 'parts' | 'into' | 'mode' | 'to' | 'toSequence'>
+export type RestoreChoice = Pick<RestoreInput, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
 export type PitrInput = z.infer<typeof pitrInput>
 export type FailoverInput = z.infer<typeof failoverInput>
 export type FailbackInput = z.infer<typeof failbackInput>
 export type RebuildStandbyInput = z.input<typeof rebuildStandbyInput>
 export type MigrateInput = z.input<typeof migrateInput>
 export type DiscardInput = z.infer<typeof discardInput>
+export type CopyBackInput = z.infer<typeof copyBackInput>
 export type CopyPointsInput = z.input<typeof copyPointsInput>
 export type RetentionInput = z.infer<typeof retentionInput>
 export type AdoptInput = z.input<typeof adoptInput>
@@ -242,6 +255,11 @@ export const WORKFLOWS = {
     about: 'Restore a moment, a position or a named restore point to a new instance',
     schema: pitrInput,
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
+  },
+  copyBack: {
+    about: 'Copy dropped tables or missing rows from a restored instance into the live database',
+    schema: copyBackInput,
+    example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },
   },
   recoverSite: {
     about: 'After a total loss: restore a whole set, in the order of its dependencies',

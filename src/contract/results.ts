@@ -93,6 +93,25 @@ export interface TableBack {
   name: string
   rows: number
   copyBack: string
+  /** What that command would change, in sentences; only for tables that were asked for. */
+  changes?: string[]
+}
+
+export interface CopiedTable {
+  name: string
+  /** The live table that got the rows. */
+  target: string
+  way: 'recreate' | 'merge' | 'new table'
+  /** How many were inserted. */
+  rows: number
+}
+
+export interface CopyBackResult {
+  source: string
+  instance: string
+  tables: CopiedTable[]
+  /** What did not come back. */
+  warnings: string[]
 }
 
 export interface RecoveryReport {
@@ -297,6 +316,7 @@ export interface WorkflowResults {
   verifyRestore: VerificationResult & Ended
   restore: RestoreReport & Ended
   pointInTimeRecovery: RecoveryReport & Ended
+  copyBack: CopyBackResult & Ended
   recoverSite: SiteRecoveryResult & Ended
   rebuildProjection: ProjectionResult & Ended
   migrate: MigrationResult & Ended

@@ -25,3 +25,6 @@ export function restoreInPlace({ source, recoveryPoint, confirm, parts, safetyBa
   )
   return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
 }
+
+export const copyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
+  ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${shellWord(name)}`)].join(' ')

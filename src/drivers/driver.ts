@@ -115,6 +115,8 @@ export interface Target {
 export interface RestoreChoice {
   /** Only these, by names that `show` lists: files, graphs, collections, schemas. */
   parts?: readonly string[]
+  /** Of PostgreSQL, to a new instance: the driver may leave out the rows of all others. */
+  tables?: readonly string[]
   /** Somewhere else than where the source is configured to be: a folder, another name. */
   into?: string
   /** What becomes of what is there already. */

@@ -2,6 +2,7 @@
 const NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
+  copyBack: 'Copy-back',
   copyPoints: 'Copy',
   discardInstance: 'Removal of an instance',
   evaluateReadiness: 'Readiness check',

@@ -1,8 +1,17 @@
 /** What a run came to, in words: for a terminal, the page and messages. */
 import type { WorkflowType } from '../contract/inputs.ts'
-import type { BackupResult, RecoveryReport, RestoreReport, TableBack, VerificationResult, WorkflowResults } from '../contract/results.ts'
+import type {
+  BackupResult,
+  CopyBackResult,
+  RecoveryReport,
+  RestoreReport,
+  TableBack,
+  VerificationResult,
+  WorkflowResults,
+} from '../contract/results.ts'
+import { copyBackCommand } from '../core/commands.ts'
 import { quoted } from '../core/shell.ts'
-import { bytes, span } from '../core/readable.ts'
+import { bytes, plural, span } from '../core/readable.ts'
 import { failbackLines, failoverLines, standbyLines } from './outcome-failover.ts'
 
 type Lines<T extends WorkflowType> = (result: WorkflowResults[T]) => (string | undefined)[]
@@ -12,6 +21,7 @@ const LINES: { [T in WorkflowType]?: Lines<T> } = {
   verifyRestore: (result) => verificationLines(result),
   restore: (result) => restoreLines(result),
   pointInTimeRecovery: (result) => recoveredLines(result),
+  copyBack: (result) => [...copiedLines(result), discardLine(result)],
   failover: (result) => failoverLines(result),
   failback: (result) => failbackLines(result),
   rebuildStandby: (result) => standbyLines(result),
@@ -42,21 +52,41 @@ function verificationLines({ id, passed, assertions, seconds, failures, notes = 
 }
 
 export function restoreLines(result: RestoreReport): (string | undefined)[] {
-  const { source, id, target, repository, warnings = [], host, connection, connect, tables, safetyBackup, notes, keptAs, instance } = result
+  const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes, keptAs, instance } = result
   const isLive = target === 'live'
   return [
     `restored ${id} ${repository ? `from ${repository} ` : ''}${isLive ? 'in place' : 'to a new instance'}`,
     ...warnings.map((warning) => `warning: ${warning}`),
     connection && `connect${onHost(host)}: ${connect ?? `psql ${quoted(connection)}`}`,
-    ...tableLines(tables),
+    ...tableLines(result),
     safetyBackup && `safety backup ${safetyBackup}`,
     ...(notes ?? keptDatabase(keptAs)),
-    !isLive && instance ? `to remove it: holdfast discard ${source} ${instance}` : undefined,
+    !isLive && instance ? discardLine({ source, instance }) : undefined,
   ]
 }
 
-const tableLines = (tables: readonly TableBack[] = []): string[] =>
-  tables.flatMap(({ name, rows, copyBack }) => [`${name}: ${rows} rows; copy back with:`, copyBack])
+/** One command for all tables that were asked for: they go back in one transaction. */
+function tableLines({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
+  if (tables.length === 0) return []
+  const asked = askedTables(tables)
+  return [
+    ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
+    `to copy back: ${copyBackCommand(source, instance, asked.length > 0 ? asked : ['NAME'])}`,
+  ]
+}
+
+export const askedTables = (tables: readonly TableBack[] = []): string[] =>
+  tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
+
+export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
+  ...tables.map(({ way, target, rows }) =>
+    way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
+  ),
+  ...warnings.map((warning) => `warning: ${warning}`),
+]
+
+export const discardLine = ({ source, instance }: { source: string; instance: string }): string =>
+  `to remove the restored instance: holdfast discard ${source} ${instance}`
 
 function keptDatabase(name: string | undefined): string[] {
   if (name === undefined) return []
@@ -68,16 +98,15 @@ function keptDatabase(name: string | undefined): string[] {
 /** An instance listens on a socket only: one has to know on which host. */
 export const onHost = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
-/** Commands stand at the beginning of their lines: a space before them could become part of a name that has lines. */
 export function recoveredLines(recovered: RecoveryReport): string[] {
-  const { source, base, repository, stoppedAt, seconds, connection, tables, notes = [], warnings = [], instance, host } = recovered
+  const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings = [], instance, host } = recovered
   return [
     `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${placeOf(stoppedAt)} in ${seconds.toFixed(1)} s`,
     `connect${onHost(host)}: psql ${quoted(connection)}`,
-    ...tableLines(tables),
+    ...tableLines(recovered),
     ...notes,
     ...warnings.map((warning) => `warning: ${warning}`),
-    `to remove it: holdfast discard ${source} ${instance}`,
+    discardLine({ source, instance }),
   ]
 }
 

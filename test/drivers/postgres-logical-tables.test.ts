@@ -45,7 +45,7 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
   const dir = join(root, `tables-${parts.join('-').replaceAll(/\W/g, '')}`)
   const { read, from } = counting()
   try {
-    const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, choice: { parts } })
+    const { target, warnings } = await driver().restore(contextFor(), manifest, from, { dir, choice: { tables: parts } })
     const client = await connect(target.connection)
     const { rows } = await client.query(ask)
     await client.end()
@@ -117,6 +117,36 @@ describe('a dump in pieces', () => {
     await run({ program: 'bash', args: ['-eu', '-o', 'pipefail', '-c', await commandOf('pieces')], cwd, env })
     expect(await cluster.query('select count(*)::int as notes from notes', 'by_hand')).toEqual([{ notes: 8000 }])
     await rm(dir, { recursive: true })
+  })
+
+  it('gives all rows of a table whose name is a word of SQL, that has partitions and a foreign key, or that others inherit from', async () => {
+    await cluster.query(
+      `create table "order" (note int references notes) partition by list (note); create table "user" partition of "order" default;
+       create table animals (n int); create table cats () inherits (animals); insert into "order" values (1), (2); insert into cats values (1)`,
+      'shop',
+    )
+    const ask = `select (select count(*)::int from "order") as orders, (select count(*)::int from animals) as animals,
+      (select count(*)::int from pg_constraint where conrelid = '"order"'::regclass) as keys`
+    const { rows, warnings } = await restoreTables(await takePoint(driver(), repository, nextRequest()), ['public."order"', 'Animals'], ask)
+    expect([warnings, rows]).toEqual([undefined, [{ orders: 2, animals: 1, keys: 1 }]])
+  })
+
+  it.each([
+    ['by several sessions', 'pg_catalog.length($1)', 2],
+    ['by one, if its rows need the search path', 'size_of($1)', 1],
+  ])('loads a table that is most of the database %s', async (_, body, sessions) => {
+    const database = `large_${sessions}`
+    await cluster.query(`create database ${database} encoding latin1 locale 'C' template template0`)
+    await cluster.query(
+      `create function size_of(text) returns int language sql immutable as 'select 1';
+       create function measure(text) returns int language sql immutable as 'select ${body}';
+       create table large (id int primary key, note text, size int generated always as (measure(note)) stored);
+       insert into large select i, repeat(md5(i::text), 4) || chr(233) || '\\.' from generate_series(1, 20000) i`,
+      database,
+    )
+    const large = driverOf({}, cluster.connection(database), { cutSizes: { own: 50_000, object: 1_000_000 } })
+    const { assertions, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
+    expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ sessions }]])
   })
 
   it('says which table it does not have', async () => {

@@ -276,6 +276,14 @@ describe('points', { timeout: 300_000 }, () => {
     await expect(withClient(restored.connection, {}, async () => {})).rejects.toThrow()
   })
 
+  it('one table comes back under a new name by one command, which leaves no instance', async () => {
+    const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first(), '--table', 'writes', '--into', 'writes_before')
+    expect(await stack.pair.primary.query('select count(*)::int as rows from writes_before')).toEqual([{ rows: 1000 }])
+    await stack.pair.primary.query('drop table writes_before')
+    expect(await refused('copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({ code: 'NOT_FOUND' })
+    expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
+  })
+
   it('over the live database it needs the fingerprint', async () => {
     expect(await refused('restore', LOGICAL, '--in-place')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
   })

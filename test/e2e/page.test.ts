@@ -96,6 +96,19 @@ describe('on the page', () => {
     await ended()
   })
 
+  it('a dropped table is restored, and copied back once the page has said what that changes', async () => {
+    await cluster.query('drop table orders', 'shop')
+    await op.goto('/sources/shop/restore')
+    await op.getByLabel('What').fill('orders')
+    await op.getByRole('button', { name: 'Restore', exact: true }).click()
+    await op.getByText('The live database does not have it').waitFor({ timeout: 120_000 })
+    await op.getByRole('button', { name: 'Copy back' }).click()
+    await op.getByText('created public.orders with 1000 rows').waitFor({ timeout: 120_000 })
+    expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])
+    await op.getByRole('button', { name: 'Discard the new instance' }).click()
+    await op.getByRole('heading', { name: /^Removal .* has succeeded/ }).waitFor({ timeout: 120_000 })
+  })
+
   it('a restore in place shows what it would replace, and replaces it once that is confirmed', async () => {
     await cluster.query('delete from orders', 'shop')
     await op.goto('/sources/shop/restore')

@@ -192,6 +192,12 @@ function recoveries(): Scenario[] {
       input: pitr,
       fakes: sourceFakes({ recoverToPoint: fail }),
     },
+    {
+      name: 'copyBack',
+      type: 'copyBack',
+      input: { ...source, instance: 'pitr-1', tables: ['t'], requestedBy: 'ana' },
+      fakes: sourceFakes(),
+    },
     { name: 'discardInstance', type: 'discardInstance', input: { ...source, instance: 'pitr-1' }, fakes: sourceFakes() },
   ]
 }

@@ -107,7 +107,7 @@ describe('while no side takes writes', () => {
     await source.served(ALL_ROLES, async () => {
       const copy = await recover()
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
-      expect(copy.tables[0]?.copyBack).toContain('127.0.0.2')
+      expect(copy.tables[0]?.changes).toEqual([expect.stringContaining('Cannot compare it with the live table')])
       expect(await discard(copy.instance)).toMatchObject({ host: 'east' })
       expect(await isThere(folderOf(copy))).toBe(false)
     })

@@ -8,6 +8,7 @@ import { restoreOffline } from '../offline.ts'
 import type { Action } from '../program.ts'
 import { RenamedOption } from '../renamed-option.ts'
 import { runWorkflow } from '../run-workflow.ts'
+import { addCopyBackCommand, restoreTables } from './tables.ts'
 
 interface RestoreOptions {
   inPlace: boolean
@@ -55,8 +56,8 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--identity <file>', 'with --offline: decrypt with this age identity')
     .option('--public-key <id=base64>', 'with --offline: trust records that this key signed; repeatable', again)
     .option('--engine-setting <name=value>', 'with --offline: set an option of pgBackRest, like repo1-path=/mnt; repeatable', again)
-    .option('--into <place>', 'restore to this folder or name; with --offline it must be a new folder')
-    .option('--table <name>', 'restore only this table, and print the command that copies it back; repeatable', again)
+    .option('--into <place>', 'restore to this folder, name or new table; with --offline a new folder')
+    .option('--table <name>', 'restore this table, and show what copy-back would change; repeatable', again)
     .option('--time <time>', 'with --table: as it was at this time, from a physical backup')
     .option('--part <name>', 'restore only this part, like a file, a collection or a schema; repeatable', again)
     .addOption(
@@ -86,7 +87,7 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--latest', 'recover to the end of the archive')
     .option('--timeline <number>', 'choose the timeline, if the target is on several', Number)
     .option('--repository <name>', 'start from the replica in this repository')
-    .option('--table <name>', 'print the command that copies this table back; repeatable', again)
+    .option('--table <name>', 'show what copy-back would change in this table; repeatable', again)
     .action(
       action(async (context, source: string, o: PitrOptions) => {
         const { table, repository, ...target } = o
@@ -94,6 +95,8 @@ export function addRestoreCommands(program: Command, action: Action): void {
         context.output.result(result, result ? recoveredLines(result) : [])
       }),
     )
+
+  addCopyBackCommand(program, action)
 
   program
     .command('discard <source> <instance>')
@@ -124,13 +127,14 @@ function refuseIgnored(o: RestoreOptions): void {
       next: 'use --offline to restore into a folder on this machine, or --in-place to replace the live database',
     })
   }
-  const chosen = o.offline
-    ? (o.part && '--part') ||
-      (o.table && '--table') ||
-      (o.mode && '--mode') ||
-      (o.to && '--to') ||
-      (o.toSequence !== undefined && '--to-sequence')
-    : undefined
+  const narrowing = (o.part && '--part') || (o.mode && '--mode') || (o.to && '--to') || (o.toSequence !== undefined && '--to-sequence')
+  const besideTable = o.table && (narrowing || (o.inPlace && '--in-place'))
+  if (besideTable)
+    throw new HoldfastError('INPUT_INVALID', `${besideTable} cannot be combined with --table`, {
+      object: besideTable,
+      next: `leave ${besideTable} out: the restore prints the command that copies the table into the live database`,
+    })
+  const chosen = o.offline && (narrowing || (o.table && '--table'))
   if (chosen)
     throw new HoldfastError('INPUT_INVALID', `${chosen} cannot be combined with --offline, which restores the whole recovery point`, {
       object: chosen,
@@ -167,9 +171,12 @@ function refuseIgnored(o: RestoreOptions): void {
 async function restore(context: CommandContext, source: string | undefined, point: string | undefined, o: RestoreOptions): Promise<number> {
   if (source === undefined)
     throw new HoldfastError('INPUT_INVALID', "missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
-  if (o.time !== undefined) return recoverTables(context, source, o)
+  if (o.table) {
+    await restoreTables(context, source, point, { ...o, table: o.table })
+    return EXIT.ok
+  }
   const choice = {
-    parts: o.table ?? o.part,
+    parts: o.part,
     into: o.into,
     mode: o.mode,
     to: o.to,
@@ -181,12 +188,6 @@ async function restore(context: CommandContext, source: string | undefined, poin
   const input = { source, recoveryPoint: point ?? 'latest', target, confirm: o.confirm, requestedBy: o.by, ...choice }
   const { result } = await runWorkflow(context, 'restore', input)
   context.output.result(result, result ? restoreLines(result) : [])
-  return EXIT.ok
-}
-
-async function recoverTables(context: CommandContext, source: string, { table, time, repository }: RestoreOptions): Promise<number> {
-  const { result } = await runWorkflow(context, 'pointInTimeRecovery', { source, target: { time }, tables: table, repository })
-  context.output.result(result, result ? recoveredLines(result) : [])
   return EXIT.ok
 }
 

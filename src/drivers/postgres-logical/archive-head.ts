@@ -3,6 +3,7 @@
  * to 1.16, that is PostgreSQL 12 to 18; a later one is read as the last that is known.
  */
 import { isUtf8 } from 'node:buffer'
+import { identifier } from '../postgres-common/sql.ts'
 
 export interface Entry {
   id: number
@@ -19,7 +20,12 @@ export interface Entry {
   copy: string
   /** In the directory format, the file with its data. */
   file: string
+  /** Ids of the entries that it depends on. */
+  needs: number[]
 }
+
+/** `"schema"."name"`. */
+export const sqlNameOf = ({ schema, name }: Entry): string => `${identifier(schema)}.${identifier(name)}`
 
 /** The directory format calls itself tar, whose files it has. */
 const FORMATS = { custom: 1, directory: 3 } as const
@@ -153,10 +159,11 @@ function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct,
   if (minor >= 16) cursor.number()
   const owner = cursor.text()
   cursor.text()
-  while (cursor.text() !== '') {}
+  const needs: number[] = []
+  for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   const file = format === FORMATS.directory ? cursor.text() : ''
   if (format === FORMATS.custom) cursor.place(placeOf(id))
-  return { id, oid, kind, name, schema, owner, sql, copy, file }
+  return { id, oid, kind, name, schema, owner, sql, copy, file, needs }
 }
 
 const OFFSET_BYTES = 8

@@ -29,7 +29,7 @@ export function createPostgresLogical(config: LogicalSourceConfig, connection: s
   const { name = '', lockWaitMs = 60_000, cutSizes } = tuning
   return {
     kind: 'postgres-logical',
-    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, sharesObjects: true, choices: ['parts'] },
+    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true, sharesObjects: true },
     mark: (_, label) => mark(connection, label),
     preflight: async (context) => preflight(await readyToDump(config, connection), connection, context),
     async capture(context, request, sink) {
@@ -37,7 +37,7 @@ export function createPostgresLogical(config: LogicalSourceConfig, connection: s
     },
     async restore(context, manifest, source, { dir, to, choice }) {
       requireOneMoment('a dump', manifest, to, 'choose the recovery point by its id, or use a physical source')
-      return restoreScratch(await readyToRestore(config, manifest), context, manifest, source, { dir, tables: choice?.parts })
+      return restoreScratch(await readyToRestore(config, manifest), context, manifest, source, { dir, tables: choice?.tables })
     },
     verify: async (context, manifest, target, options) =>
       verify(await readyToRestore(config, manifest), context, manifest, target, options),

@@ -11,6 +11,7 @@ import { orCancelled } from '../common/cancelled.ts'
 import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
 import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice, Swapped } from '../driver.ts'
 import { type Client, describeConnection, withClient, withDatabase } from '../postgres-common/connect.ts'
+import { within63 } from '../postgres-common/sql.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import { piecesOf } from './pieces.ts'
@@ -28,12 +29,7 @@ export type Finish = (connection: string, manifest: Manifest, choice: RestoreCho
 export function createLive(config: LogicalSourceConfig, connection: string, finish: Finish = async () => {}): LiveRestore {
   return {
     fingerprint: () => fingerprintOf(connection),
-    async check(manifest, confirm, { parts } = {}) {
-      if (parts)
-        throw new HoldfastError('INPUT_INVALID', `Cannot restore only ${parts.join(', ')} in place: that replaces the whole database`, {
-          object: parts[0],
-          next: `restore it beside, and copy it back with the command that is printed then: holdfast restore ${manifest.source} --table ${parts[0]}`,
-        })
+    async check(manifest, confirm) {
       await requireDatabase(connection, manifest, confirm)
       requireWhole(manifest)
       await withClient(connection, {}, async (client) => {
@@ -246,13 +242,6 @@ async function liveDatabase(connection: string): Promise<{ name: string; mainten
 
 function asideName(name: string, manifest: Manifest): string {
   return within63(name, `_restore_${manifest.id}`)
-}
-
-/** PostgreSQL cuts longer names off, silently: the end tells them apart, so the beginning is cut. */
-function within63(name: string, end: string): string {
-  let beginning = name
-  while (Buffer.byteLength(beginning + end) > 63) beginning = beginning.slice(0, -1)
-  return beginning + end
 }
 
 async function requireWorkerSpace(config: LogicalSourceConfig, manifest: Manifest): Promise<void> {

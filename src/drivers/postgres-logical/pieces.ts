@@ -136,6 +136,21 @@ export async function putTogether(
   }
 }
 
+export const entriesOf = async ({ contents }: ArchivePieces, source: ArtifactSource): Promise<Entry[]> =>
+  readAll(await contentOf(source, contents)).entries
+
+/** By the id of an entry, its bytes in each object that it lies in. */
+export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
+  const found = new Map<number, number[]>()
+  let current = 0
+  for (const { id, bytes } of data.flatMap(({ blocks = [] }) => blocks)) {
+    current = id ?? current
+    if (id !== undefined) found.set(id, [])
+    found.get(current)?.push(bytes)
+  }
+  return found
+}
+
 function readAll(bytes: Buffer, placeOf?: PlaceOf): Head {
   const head = readHead(() => {}, placeOf)
   head.take(bytes)

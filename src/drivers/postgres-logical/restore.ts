@@ -9,12 +9,12 @@ import type { ArtifactSource, DriverContext, Restored, Target } from '../driver.
 import { formatConnection, withClient } from '../postgres-common/connect.ts'
 import { patientEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
-import { removeOwnFolder } from '../common/own-folder.ts'
 import { destroyInstance, makeFolder, makeScratchFolder, postgresUser, startInstance } from '../postgres-common/instance.ts'
 import { choosePreload } from '../postgres-common/preload.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import type { ReadySource } from './programs.ts'
+import { shareOf } from './rows-of.ts'
 
 /** Made for one load and one look: what protects against a crash only costs time. */
 export const LOAD_SETTINGS = {
@@ -45,8 +45,9 @@ export async function restoreScratch(
   { dir, tables }: { dir: string; tables?: readonly string[] | undefined },
 ): Promise<Restored> {
   await destroyInstance(dir)
-  await requireSpace(dir, manifest, () => makeScratchFolder(dir, config.osUser))
+  await makeScratchFolder(dir, config.osUser)
   try {
+    await requireSpace(dir, manifest, tables ? await shareOf(manifest, source, tables) : 1)
     const { connection, database } = await startScratch(config, manifest, dir, context)
     const dump = join(dir, 'dump')
     await makeFolder(dump, config.osUser)
@@ -56,23 +57,22 @@ export async function restoreScratch(
     await removeDump(dump)
     const target: Target = { kind: 'scratch', dir, connection: formatConnection({ ...words(dir, manifest), dbname: database }), database }
     context.onProgress({ phase: 'analyze' })
-    // A dump carries no statistics, and without them an assertion may take for ever.
-    const { stderr } = await run(
-      {
-        program: join(config.binDir, 'vacuumdb'),
-        args: ['--analyze-only', '--quiet', '--no-password', '--jobs=2', `--dbname=${databaseArgument(database)}`],
-        env: await withClient(target.connection, {}, (client) => patientEnvironment(client, target.connection)),
-      },
-      { signal: context.signal, accept: [0, 1] },
-    )
-    // The function of an index may need the search path of the database, which a superuser does not analyze with.
-    const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]
-    if (slow) warnings.push(`queries on the copy may be slow, because it has no statistics: ${slow}`)
+    if (!tables) warnings.push(...(await analyze(config, target, context.signal)))
     return { target, bytes: await sizeOf(target.connection), ...(warnings.length > 0 && { warnings }) }
   } catch (error) {
     await destroyInstance(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
+}
+
+/** A dump carries no statistics, and without them a check may take for ever. Gives warnings. */
+async function analyze({ binDir }: ReadySource, { connection, database }: Target, signal: AbortSignal): Promise<string[]> {
+  const args = ['--analyze-only', '--quiet', '--no-password', '--jobs=2', `--dbname=${databaseArgument(database)}`]
+  const env = await withClient(connection, {}, (client) => patientEnvironment(client, connection))
+  const { stderr } = await run({ program: join(binDir, 'vacuumdb'), args, env }, { signal, accept: [0, 1] })
+  // The function of an index may need the search path of the database, which a superuser does not analyze with.
+  const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]
+  return slow ? [`queries on the copy may be slow, because it has no statistics: ${slow}`] : []
 }
 
 async function sizeOf(connection: string): Promise<number> {
@@ -127,12 +127,10 @@ async function removeDump(dump: string): Promise<void> {
 }
 
 /** The database with its indexes, and the dump's file beside it while it is read. */
-async function requireSpace(dir: string, manifest: Manifest, make: () => Promise<void>): Promise<void> {
-  await make()
+async function requireSpace(dir: string, manifest: Manifest, share: number): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
-  const need = Math.ceil(recordedIn(manifest).database.bytes * 1.1) + manifest.sizeBytes
+  const need = Math.ceil((recordedIn(manifest).database.bytes * 1.1 + manifest.sizeBytes) * share)
   if (bavail * bsize >= need) return
-  await removeOwnFolder(dir)
   throw new HoldfastError(
     'SPACE_SHORT',
     `Cannot restore into ${dir}: it has ${bavail * bsize} bytes free, and the restore needs about ${need}`,

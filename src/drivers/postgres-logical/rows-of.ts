@@ -1,48 +1,62 @@
 /** Which entries of an archive hold the rows of tables that somebody names. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { Entry } from './archive-head.ts'
+import type { ArtifactSource } from '../driver.ts'
+import { type Entry, sqlNameOf } from './archive-head.ts'
+import { entriesOf, piecesOf, sizesByEntry } from './pieces.ts'
 
 const ROWS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
 export const isRows = (kind: string): boolean => ROWS.has(kind)
 
-/** `schema.table`, or the table alone where it is in one schema only. Those of a partitioned table lie in its partitions. */
-export function rowsOf(
+/**
+ * The tables, their partitions, and tables that inherit from them, as `sqlNameOf` writes them. A name is `schema.table`, or the table
+ * alone if only one schema has it. Throws INPUT_INVALID for any other.
+ */
+export function tablesCalled(
   entries: readonly Entry[],
   names: readonly string[],
   { source, id }: Pick<Manifest, 'source' | 'id'>,
-): ReadonlySet<number> {
+): Set<string> {
   const tables = entries.filter(({ kind }) => kind === 'TABLE')
-  const found = new Set<Entry>()
+  const found = new Set<string>()
   for (const name of names) {
-    const called = tables.filter((table) => namesOf(table).includes(name))
+    const [, schema, table] = (NAME.exec(name) ?? []).map((part) => part && bare(part))
+    const called = tables.filter((one) => one.name === table && one.schema === (schema ?? one.schema))
     const [one] = called
     if (!one || called.length > 1)
       throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
         object: name,
-        next: `write it as schema.table; holdfast show ${source} ${id} lists the tables`,
+        next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
       })
-    found.add(one)
+    found.add(sqlNameOf(one))
   }
-  const parts = partsOf(entries)
-  for (const table of found)
-    for (const part of parts.get(full(table)) ?? []) for (const one of tables) if (full(one) === part) found.add(one)
-  const wanted = new Set([...found].map(full))
-  return new Set(entries.filter((entry) => entry.kind === 'TABLE DATA' && wanted.has(full(entry))).map(({ id: number }) => number))
+  const byId = new Map(tables.map((table) => [table.id, sqlNameOf(table)]))
+  const links = entries
+    .filter(({ kind }) => kind === 'TABLE' || kind === 'TABLE ATTACH')
+    .flatMap((entry) => entry.needs.map((needed) => ({ parent: byId.get(needed), child: sqlNameOf(entry) })))
+  const children = Map.groupBy(links, ({ parent }) => parent)
+  for (const table of found) for (const { child } of children.get(table) ?? []) found.add(child)
+  return found
 }
 
-const quoted = (name: string): string => (/^[a-z_][a-z0-9_$]*$/.test(name) ? name : `"${name.replaceAll('"', '""')}"`)
-const full = ({ schema, name }: Entry): string => `${quoted(schema)}.${quoted(name)}`
-const namesOf = (table: Entry): string[] => [full(table), quoted(table.name), `${table.schema}.${table.name}`]
+export const holdsRowsOf = (tables: ReadonlySet<string>, entry: Entry): boolean =>
+  entry.kind === 'TABLE DATA' && tables.has(sqlNameOf(entry))
 
-const ATTACHED = /^ALTER TABLE ONLY (.+) ATTACH PARTITION (.+) (?:FOR VALUES|DEFAULT)/
-
-/** Of each partitioned table its partitions. */
-function partsOf(entries: readonly Entry[]): Map<string, string[]> {
-  const parts = new Map<string, string[]>()
-  for (const { kind, sql } of entries) {
-    const [, whole, part] = (kind === 'TABLE ATTACH' && ATTACHED.exec(sql)) || []
-    if (whole !== undefined && part !== undefined) parts.set(whole, [...(parts.get(whole) ?? []), part])
-  }
-  return parts
+/** Ids of the entries that hold the rows of these tables. */
+export function rowsOf(entries: readonly Entry[], names: readonly string[], manifest: Manifest): Set<number> {
+  const tables = tablesCalled(entries, names, manifest)
+  return new Set(entries.filter((entry) => holdsRowsOf(tables, entry)).map(({ id }) => id))
 }
+
+/** How much of a dump is read for these tables, from 0 to 1. */
+export async function shareOf(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
+  const pieces = piecesOf(manifest)
+  if (!pieces) return 1
+  const sizes = sizesByEntry(pieces.data)
+  const ids = [...rowsOf(await entriesOf(pieces, source), names, manifest)]
+  return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
+}
+
+const NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
+const bare = (part: string): string =>
+  part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

@@ -9,7 +9,7 @@ import type { Command } from '../../process/command.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS, withUsersPath } from '../postgres-common/session.ts'
 import { identifier } from '../postgres-common/sql.ts'
-import type { Entry } from './archive-head.ts'
+import { type Entry, sqlNameOf } from './archive-head.ts'
 import { correctArchive } from './correct-archive.ts'
 import { type Refused, runRestore } from './refused.ts'
 
@@ -50,6 +50,7 @@ export async function makeAgain(place: Place, archive: Archive, refused: readonl
 
 /** Of warnings: nothing is missing. */
 export const NOT_VALID = / is NOT VALID, because rows /
+export const MISSING_ROWS = /^(?:also )?missing.*[:,] rows of /
 const BROKEN = /violates (?:foreign key|check) constraint|is violated by some row/
 /** Trying an index over a large table once more would only take time. */
 const FINAL = /could not create unique index/
@@ -108,12 +109,10 @@ async function emptyOnes({ connection, database }: Place, { entries }: Archive, 
   if (called.length < 2) return called
   return withClient(connection, { database }, async (client) => {
     const empty: Entry[] = []
-    for (const entry of called) if ((await client.query(`select from only ${tableOf(entry)} limit 1`)).rowCount === 0) empty.push(entry)
+    for (const entry of called) if ((await client.query(`select from only ${sqlNameOf(entry)} limit 1`)).rowCount === 0) empty.push(entry)
     return empty
   })
 }
-
-const tableOf = ({ schema, name }: Entry): string => `${identifier(schema)}.${identifier(name)}`
 
 /** A check may have changed its mind since the rows came in: it comes back after them, and is valid where it can be. */
 async function withoutChecks(
@@ -121,7 +120,7 @@ async function withoutChecks(
   entry: Entry,
   load: () => Promise<string | undefined>,
 ): Promise<{ error?: string | undefined; warnings?: string[] }> {
-  const table = tableOf(entry)
+  const table = sqlNameOf(entry)
   return withClient(connection, { database }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
     const { rows: checks } = await client.query<{ name: string; definition: string }>(

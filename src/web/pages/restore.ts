@@ -59,11 +59,16 @@ function pointPart({ source, driver, points, hasParts }: Restorable, act: Act): 
       'From when',
       offered.map((point) => [point.id, pointLabel(point)] as const),
     ),
-    hasParts ? field('parts[]', 'What', { hint }) : '',
+    hasParts ? field('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
     choices('target', 'Where to', PLACES),
   ]
   return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(act, 'restore', 'Restore', { source }, fields.join(''))}</section>`
 }
+
+const tablesField = (): string =>
+  field('tables[]', 'What', {
+    hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
+  })
 
 const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string => {
   const state = good ? 'verified' : proof?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
@@ -77,10 +82,7 @@ function momentPart(source: string, { windows, gaps }: Windows, act: Act): strin
   const lines = whole.map(({ from, to }) => html`<li>${moment(from.time, 'seconds')} to ${moment(to.time, 'seconds')}</li>`)
   const missing = gaps.filter(({ expired }) => !expired).length
   const when = field('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
-  const what = field('tables[]', 'What', {
-    hint: 'Tables like public.orders, separated by commas: the run ends with the command that copies them back. Empty: everything.',
-  })
   return html`<h2>Restore any moment</h2><section class="card"><p>To a new instance. The live system is not touched. Every moment of these can be restored:</p><ul>!${lines}</ul>
 !${missing === 0 ? '' : html`<p class="problem">The log has ${plural(missing, 'gap')}. Moments in a gap cannot be restored.</p>`}
-!${startForm(act, 'pointInTimeRecovery', 'Restore this moment', { source }, when + what)}</section>`
+!${startForm(act, 'pointInTimeRecovery', 'Restore this moment', { source }, when + tablesField())}</section>`
 }

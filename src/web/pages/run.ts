@@ -8,10 +8,10 @@ import { moment, span } from '../../core/readable.ts'
 import type { RestoreReport } from '../../contract/results.ts'
 import type { RunDescription } from '../../runs/describe.ts'
 import { runName } from '../../runs/name.ts'
-import { outcomeLines } from '../../runs/outcome.ts'
+import { askedTables, outcomeLines } from '../../runs/outcome.ts'
 import { progressText } from '../../runs/progress.ts'
 import { runPath } from '../paths.ts'
-import { type Act, type Decision, secondPerson, startForm, steerForm } from './forms.ts'
+import { type Act, type Decision, field, secondPerson, startForm, steerForm } from './forms.ts'
 import { page } from './frame.ts'
 import { command } from './parts.ts'
 
@@ -31,7 +31,7 @@ export function runPage(run: RunDescription, act: Act, temporalUi?: string): str
   const said = progress.map(progressText).filter(Boolean)
   const main = html`<h1>${headline(run)}</h1><p class="quiet">${about(type)}. Started ${moment(startedAt)}, ${endedAt === undefined ? `${took} ago` : `took ${took}`}</p>
 !${view && endedAt === undefined ? waitingPart(workflowId, view, act) : ''}!${failurePart(run, act)}
-!${outcomeLines(type, result).map(outcomeLine)}!${discardPart(result, act)}
+!${outcomeLines(type, result).map(outcomeLine)}!${copyBackPart(result, act)}!${discardPart(result, act)}
 !${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${said.map((line) => html`<p>${line}</p>`)}
 !${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? logPart(view.log) : ''}
@@ -108,6 +108,16 @@ function failurePart({ type, input, failure }: RunDescription, act: Act): string
 /** The input of a run as the fields of a form, without who asked. */
 const fieldsOf = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
   Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
+
+/** The lines above it have said what would change. */
+function copyBackPart(result: unknown, act: Act): string {
+  const { source, instance, tables } = (result ?? {}) as Partial<RestoreReport>
+  const names = askedTables(tables)
+  if (source === undefined || instance === undefined || names.length === 0) return ''
+  const into =
+    names.length === 1 ? field('into', 'Into a new table', { hint: 'A name like orders_before. Empty: as described above.' }) : ''
+  return html`<section class="card">!${startForm(act, 'copyBack', 'Copy back', { source, instance, tables: JSON.stringify(names) }, into)}</section>`
+}
 
 /** What was restored to a new instance runs until somebody ends it. */
 function discardPart(result: unknown, act: Act): string {

@@ -14,6 +14,7 @@ const POSTGRES = [
   ['books', 'verifyRestore'],
   ['books', 'restore'],
   ['books', 'restore live'],
+  ['books', 'copyBack'],
   ['books', 'discardInstance'],
   ['books', 'retention'],
   ['pair', 'backup physical'],
@@ -60,8 +61,8 @@ export const SCENARIOS: readonly (readonly [lane: string, name: string])[] = [..
 /** The scenarios of a lane, whose servers start with it. */
 export async function openScenarios(stage: CrashStage, lane: string): Promise<Scenario[]> {
   if (lane === 'books') {
-    const { backup, verifyRestore, restore, restoreLive, discard, retention } = await openBooks(stage)
-    return [backup, verifyRestore, restore, restoreLive, discard, retention]
+    const { backup, verifyRestore, restore, restoreLive, copyBack, discard, retention } = await openBooks(stage)
+    return [backup, verifyRestore, restore, restoreLive, copyBack, discard, retention]
   }
   if (lane === 'keeping') return openKeeping(stage)
   if (lane === 'site') return openSite(stage)

@@ -70,6 +70,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
       seconds: 1,
       walSwitched: true,
     }),
+    copyBack: async ({ source, instance }) => ({ source, instance, tables: [], warnings: [] }),
     hostsOf: async () => ({ hosts: [] }),
     findInstance: async () => ({ found: true }),
     discardInstance: async () => undefined,

@@ -2,7 +2,7 @@ import { expect, it } from 'vitest'
 import { recoveredLines } from '../../../src/runs/outcome.ts'
 
 it('a recovery names what was not there without a command for it, and prints each command as it is to be run', () => {
-  const copyBack = '# about\n{\n  pg_dump\n} | psql'
+  const copyBack = 'holdfast copy-back shop pitr-1 --table public.kept'
   const lines = recoveredLines({
     source: 'shop',
     target: { latest: true },
@@ -13,13 +13,14 @@ it('a recovery names what was not there without a command for it, and prints eac
     connection: 'host=/tmp',
     seconds: 1,
     stoppedAt: { lsn: '0/1', paused: true },
-    tables: [{ name: 'public.kept', rows: 5, copyBack }],
+    tables: [{ name: 'public.kept', rows: 5, copyBack, changes: ['It is gone'] }],
     warnings: ['there was no table nope at that time'],
   })
   expect(lines.slice(2)).toEqual([
-    'public.kept: 5 rows; copy back with:',
-    copyBack,
+    'public.kept: 5 rows',
+    '  It is gone',
+    `to copy back: ${copyBack}`,
     'warning: there was no table nope at that time',
-    'to remove it: holdfast discard shop pitr-1',
+    'to remove the restored instance: holdfast discard shop pitr-1',
   ])
 })

@@ -50,6 +50,29 @@ export const discard = (subject: Subject): Scenario => ({
   },
 })
 
+/** Into a new table: a second attempt that did not know of the first would find its name taken. */
+export const copyBack = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
+  name: nameOf('copyBack', subject),
+  lane: subject.lane,
+  async prepare() {
+    const { lane, source } = subject
+    const asked = { source, tables: ['book'], requestedBy: 'crash' }
+    const made = reportOf<RestoreReport>(
+      await lane.calm(starting(lane, 'restore', { ...asked, recoveryPoint: await ensurePoint(subject) })),
+    )
+    if (!made) throw new Error('the table could not be restored')
+    const look = async () => {
+      const [row] = await cluster.query('select count(*)::int as books from book_before', database)
+      await cluster.query('drop table book_before', database)
+      return row?.['books'] === 2000 ? [] : [`the new table has ${row?.['books']} books`]
+    }
+    return {
+      start: starting(lane, 'copyBack', { ...asked, instance: made.instance, into: 'book_before' }),
+      compare: async (crashed) => [...(await withInstance(subject, made.instance, look)), ...(await common(subject, crashed))],
+    }
+  },
+})
+
 /** The live database has a book that the point has not; afterwards it has not either, and the old one is kept. */
 export const restoreLive = (subject: Subject, cluster: Cluster, database: string): Scenario => ({
   name: nameOf('restore live', subject),

@@ -1,0 +1,83 @@
+/** Tables of a restored instance: what copying them back would change, and the copying itself. */
+import { readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { isPostgres } from '../src/config/schema.ts'
+import type { CopyBackInput } from '../src/contract/inputs.ts'
+import type { CopyBackResult, TableBack } from '../src/contract/results.ts'
+import { copyTablesBack } from '../src/copy-back/copy-back.ts'
+import { previewTables } from '../src/copy-back/preview.ts'
+import { copyBackCommand } from '../src/core/commands.ts'
+import { HoldfastError } from '../src/core/errors.ts'
+import { withProgress } from './context.ts'
+import { instanceDir } from './instances.ts'
+import { type Services, sourceOf } from './services.ts'
+
+/** Kept in the folder of an instance. Sources share scratch folders, so a name alone does not tell whose it is. */
+interface InstanceNote {
+  source: string
+  connection: string
+  /** Where the rows of other tables were not restored. */
+  restoredTables?: string[]
+}
+const NOTE = 'holdfast-instance.json'
+
+const suffixOf = (instance: string): string => instance.replace(/^(?:pitr|restore)-/, '').replaceAll(/\W/g, '_')
+
+export function createCopyBackActivities(services: Services) {
+  return {
+    async copyBack({ source, instance, tables, into, triggers }: CopyBackInput): Promise<CopyBackResult> {
+      return withProgress(async ({ signal, runId, requireCurrent, onProgress }) => {
+        const dir = instanceDir(services, source, instance)
+        const config = sourceOf(services.config, source)
+        const note = JSON.parse(await readFile(join(dir, NOTE), 'utf8').catch(() => '{}')) as InstanceNote
+        if (!isPostgres(config) || note.source !== source)
+          throw new HoldfastError(
+            'INPUT_INVALID',
+            `Cannot copy back from ${instance}: it is not a restored PostgreSQL database of ${source}`,
+            {
+              object: instance,
+              next: 'use the command that the restore printed',
+            },
+          )
+        onProgress({ phase: 'copy back' })
+        const copied = await copyTablesBack({
+          ...{ restored: note.connection, live: () => services.liveConnection(source), binDir: config.binDir },
+          ...{ tables, restoredTables: note.restoredTables, into, triggers, suffix: suffixOf(instance) },
+          ...{ signal, receipt: join(dir, `copy-back-${runId}.json`), beforeCommit: requireCurrent },
+        })
+        return { source, instance, ...copied }
+      })
+    },
+  }
+}
+export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
+
+interface RestoredInstance {
+  source: string
+  instance: string
+  connection: string
+  /** Empty lists all tables; undefined lists none. */
+  tables: readonly string[] | undefined
+  signal: AbortSignal
+}
+
+/** Lets `copyBack` find a new instance, and says what it would do with its tables. */
+export async function offerTables(services: Services, restored: RestoredInstance): Promise<{ tables: TableBack[]; warnings: string[] }> {
+  const { source, instance, connection, signal } = restored
+  const config = sourceOf(services.config, source)
+  if (!isPostgres(config)) return { tables: [], warnings: [] }
+  const databases = { restored: connection, suffix: suffixOf(instance), signal }
+  const { tables, unknown } = restored.tables
+    ? await previewTables({ ...databases, live: () => services.liveConnection(source) }, restored.tables)
+    : { tables: [], unknown: [] }
+  const isPartial = restored.tables && config.driver === 'postgres-logical'
+  const note: InstanceNote = { source, connection, ...(isPartial && { restoredTables: tables.map(({ name }) => name) }) }
+  await writeFile(join(instanceDir(services, source, instance), NOTE), JSON.stringify(note))
+  return {
+    tables: tables.map((table) => ({ ...table, copyBack: copyBackCommand(source, instance, [table.name]) })),
+    warnings: unknown.map(noSuchTable),
+  }
+}
+
+const noSuchTable = (name: string) =>
+  `there was no table ${name} at that time${/^[a-z0-9_.]*$/.test(name) ? '' : `; write a name with capitals or special characters in double quotes, like --table '"Orders"'`}`

@@ -1,0 +1,58 @@
+/** restore --table and copy-back: bringing single tables back. */
+import type { Command } from 'commander'
+import { HoldfastError } from '../../core/errors.ts'
+import { shellWord } from '../../core/shell.ts'
+import { copiedLines, discardLine, outcomeLines } from '../../runs/outcome.ts'
+import { again, byOption, type CommandContext } from '../context.ts'
+import type { Action } from '../program.ts'
+import { runWorkflow } from '../run-workflow.ts'
+
+interface TableOptions {
+  table: string[]
+  into?: string
+  by: string
+}
+
+export function addCopyBackCommand(program: Command, action: Action): void {
+  program
+    .command('copy-back <source> <instance>')
+    .description('copy dropped tables or missing rows from a restored instance')
+    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', again)
+    .option('--into <name>', 'create a table of this name with all rows; leave the live one alone')
+    .option('--no-triggers', 'fire no triggers and check no foreign keys; needs a superuser')
+    .addOption(byOption())
+    .action(
+      action(async (context, source: string, instance: string, { table, into, triggers, by }: TableOptions & { triggers: boolean }) => {
+        const { result } = await runWorkflow(context, 'copyBack', { source, instance, tables: table, into, triggers, requestedBy: by })
+        context.output.result(result, outcomeLines('copyBack', result))
+      }),
+    )
+}
+
+/** Restores to a new instance and shows what would change. With `into` it goes on: a new table changes nothing that is live. */
+export async function restoreTables(
+  context: CommandContext,
+  source: string,
+  point: string | undefined,
+  { table: tables, into, by: requestedBy, time, repository }: TableOptions & { time?: string; repository?: string },
+): Promise<void> {
+  if (time !== undefined && point !== undefined)
+    throw new HoldfastError('INPUT_INVALID', '--time cannot be combined with a recovery point', {
+      object: point,
+      next: `leave ${point} out`,
+    })
+  if (into !== undefined && tables.length > 1)
+    throw new HoldfastError('INPUT_INVALID', '--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
+  const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
+  const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time } }
+  const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })
+  if (into === undefined || !restored?.tables?.length) return context.output.result(restored, outcomeLines(type, restored))
+  const place = { source, instance: restored.instance, host: restored.host }
+  const { result } = await runWorkflow(context, 'copyBack', { ...place, tables, into, requestedBy }).catch((error: unknown) => {
+    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${shellWord(into)}\n${discardLine(place)}`)
+    throw error
+  })
+  await runWorkflow(context, 'discardInstance', place)
+  const whole = result && { ...result, warnings: [...(restored.warnings ?? []), ...result.warnings] }
+  context.output.result(whole, whole ? copiedLines(whole) : [])
+}

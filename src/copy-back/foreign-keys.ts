@@ -1,0 +1,41 @@
+/** Foreign keys of a table that was created again. Adding one stops the writers of the table it refers to, so each has a short transaction. */
+import { messageOf } from '../core/errors.ts'
+import { LONGEST_WAIT, type Sessions } from './sessions.ts'
+import type { Table } from './tables.ts'
+
+interface ForeignKey {
+  table: string
+  name: string
+  definition: string
+  /** A literal of SQL. */
+  comment: string
+  /** Before PostgreSQL 18 such a table takes no foreign key that is NOT VALID. */
+  isPartitioned: boolean
+}
+
+const KEYS = `select k.conrelid::regclass::text as table, quote_ident(k.conname) as name, c.relkind = 'p' as "isPartitioned",
+    regexp_replace(pg_get_constraintdef(k.oid), ' NOT VALID$', '') as definition, quote_nullable(obj_description(k.oid, 'pg_constraint')) as comment
+  from pg_constraint k join pg_class c on c.oid = k.conrelid
+  where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
+
+/** Adds and validates those that the live table lacks; gives a warning, with the statement to run, for each that fails. */
+export async function addForeignKeys({ restored, live }: Sessions, { tree }: Table): Promise<string[]> {
+  const present = (await live.query<ForeignKey>(KEYS, [tree])).rows
+  const warnings: string[] = []
+  for (const { table, name, definition, comment, isPartitioned } of (await restored.query<ForeignKey>(KEYS, [tree])).rows) {
+    const add = `alter table ${table} add constraint ${name} ${definition}`
+    const validate = `alter table ${table} validate constraint ${name}`
+    let isAdded = present.some((key) => key.table === table && key.name === name)
+    try {
+      if (!isAdded)
+        await live.query(`set local statement_timeout = '${LONGEST_WAIT}'; ${add}${isPartitioned ? '' : ' not valid'};
+          comment on constraint ${name} on ${table} is ${comment}`)
+      isAdded = true
+      await live.query(validate)
+    } catch (error) {
+      const [state, sql] = isAdded ? ['NOT VALID', validate] : ['missing', add]
+      warnings.push(`the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}. To try again: ${sql};`)
+    }
+  }
+  return warnings
+}

@@ -1,0 +1,92 @@
+/** How a restored table goes back into the live database. No way changes or deletes a live row. */
+import { HoldfastError } from '../core/errors.ts'
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { withTablesOnly } from '../drivers/postgres-common/session.ts'
+import { within63 } from '../drivers/postgres-common/sql.ts'
+import { asText, type Sessions, transfer, valuesOf } from './sessions.ts'
+import { findTable, type Table } from './tables.ts'
+
+/** `table` is the restored one; `target` names the live table that gets rows. */
+export type Plan = { table: Table; target: string } & (
+  | { way: 'recreate' }
+  | { way: 'merge'; existing: Table; key: string[] }
+  /** `why` the rows cannot be merged, unless a person asked for a new table. */
+  | { way: 'new table'; why?: string }
+)
+export type MergePlan = Extract<Plan, { way: 'merge' }>
+
+export interface Naming {
+  /** The name of a new table, as a person typed it. */
+  into?: string | undefined
+  /** Ends the name of a new table that nobody named. */
+  suffix: string
+}
+
+export async function planFor(live: Client, table: Table, { into, suffix }: Naming): Promise<Plan> {
+  if (into !== undefined) return { way: 'new table', table, target: await typedName(live, table, into) }
+  const existing = await findTable(live, table.name)
+  if (!existing) return { way: 'recreate', table, target: table.name }
+  const key = table.keys.find((one) => existing.keys.some((other) => other.join() === one.join()))
+  const why = key ? obstacleTo(table, existing) : 'it has no key that tells a deleted row from a changed one'
+  if (key && why === undefined) return { way: 'merge', table, target: table.name, existing, key }
+  const [name] = await valuesOf(live, 'select quote_ident($1)', within63(table.bareName, `_recovered_${suffix}`))
+  return { way: 'new table', table, target: `${table.schema}.${name}`, ...(why && { why }) }
+}
+
+function obstacleTo({ columns }: Table, existing: Table): string | undefined {
+  if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
+  const gone = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
+  return gone.length > 0 ? `the live table no longer has the column ${gone.map(({ name }) => name).join(', ')}` : undefined
+}
+
+async function typedName(live: Client, { schema }: Table, into: string): Promise<string> {
+  const parts = await valuesOf(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)
+  if (parts.length <= 2) return [schema, ...parts].slice(-2).join('.')
+  throw new HoldfastError('INPUT_INVALID', `${into} is not the name of a table`, {
+    object: into,
+    next: 'write it as table or schema.table',
+  })
+}
+
+/**
+ * Compares on the restored instance, so that the live table is only read, once. Gives SQL after FROM for the restored rows `t`
+ * that the live table lacks, and for those that it has with other values. Both hold until the next comparison.
+ */
+export async function compareRows({ restored, live }: Sessions, { table, existing, key }: MergePlan) {
+  // Reading a virtual column would run its owner's expression.
+  const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
+  const digest = `hashtextextended(${asText(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
+  await restored.query('drop table if exists pg_temp.live_rows; create temporary table live_rows (key text collate "C", digest int8)')
+  await withTablesOnly(live, () => transfer(live, `select ${asText(key)}, ${digest} from ${table.name} t`, restored, 'pg_temp.live_rows'))
+  await restored.query('analyze pg_temp.live_rows')
+  const sameKey = `select from pg_temp.live_rows l where l.key = ${asText(key)}`
+  return {
+    missing: `${table.name} t where not exists (${sameKey})`,
+    changed: `${table.name} t where exists (${sameKey} and l.digest <> ${digest})`,
+  }
+}
+
+/** The role whose rights the rows are written with. */
+export const ownerOf = (plan: Plan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
+
+/** Throws SOURCE_UNFIT, with the grant that is missing, if the role of the source may not act as the owner. */
+export async function requireOwner(live: Client, plan: Plan): Promise<void> {
+  const { rows } = await live.query<{ role: string; owner: string; may: boolean | null }>(
+    `select quote_ident(current_user) as role, quote_ident($1::text) as owner,
+       (select pg_has_role(oid, 'usage') from pg_roles where rolname = $1::text) as may`,
+    [ownerOf(plan)],
+  )
+  const [{ role, owner, may }] = rows as [(typeof rows)[number]]
+  if (may) return
+  const [why, sql] =
+    may === null
+      ? [`its owner ${owner} no longer exists`, `create role ${owner}`]
+      : [
+          `the role ${role} lacks the rights of its owner ${owner}`,
+          `grant ${owner} to ${role}; (afterwards: revoke ${owner} from ${role};)`,
+        ]
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot write ${plan.target}: ${why}`, {
+    object: plan.target,
+    next: `run as a superuser: ${sql}`,
+  })
+}

@@ -1,0 +1,78 @@
+/** What a copy-back would change, in sentences. The live database is only read. */
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { plural } from '../core/readable.ts'
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { compareRows, type Plan, planFor, requireOwner } from './plan.ts'
+import { asSuperuser, type Sessions, valuesOf, withLive, withRestored } from './sessions.ts'
+import { findTable, type Table, userTables } from './tables.ts'
+
+export interface Databases {
+  /** Connections. */
+  restored: string
+  live(): Promise<string>
+  /** Ends the name of a new table that nobody named. */
+  suffix: string
+  signal: AbortSignal
+}
+
+export interface TablePreview {
+  name: string
+  rows: number
+  changes: string[]
+}
+
+/** `unknown` are names that no restored table has. Without names all tables are counted, and none is compared. */
+export async function previewTables(given: Databases, names: readonly string[]): Promise<{ tables: TablePreview[]; unknown: string[] }> {
+  const databases = { ...given, restored: await asSuperuser(given.restored) }
+  return withRestored(databases.restored, given.signal, async (restored) => {
+    const tables: TablePreview[] = []
+    const unknown: string[] = []
+    if (names.length === 0)
+      for (const name of await userTables(restored)) tables.push({ name, rows: await count(restored, name), changes: [] })
+    for (const typed of names) {
+      const table = await findTable(restored, typed)
+      if (!table) unknown.push(typed)
+      else if (!tables.some(({ name }) => name === table.name))
+        tables.push({ name: table.name, rows: await count(restored, table.name), changes: await changesOf(databases, table) })
+    }
+    return { tables, unknown }
+  })
+}
+
+const count = async (client: Client, from: string): Promise<number> => Number(await valuesOf(client, `select count(*) from ${from}`))
+
+/** A restore has to succeed while the live database is down. */
+async function changesOf({ signal, suffix, ...connections }: Databases, table: Table): Promise<string[]> {
+  const changes: string[] = []
+  try {
+    await withLive(await connections.live(), signal, async (live) => {
+      const plan = await planFor(live, table, { suffix })
+      changes.push(...(await withRestored(connections.restored, signal, (restored) => describe({ restored, live }, plan))))
+      await requireOwner(live, plan)
+    })
+  } catch (error) {
+    if (signal.aborted) throw error
+    const isRefusal = changes.length > 0 && error instanceof HoldfastError
+    changes.push(isRefusal ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
+  }
+  return changes
+}
+
+async function describe(sessions: Sessions, plan: Plan): Promise<string[]> {
+  if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.why}`]
+  if (plan.way === 'recreate') {
+    const { dependents } = plan.table
+    return [
+      'The live database does not have it. Copying it back creates it, with its indexes, triggers, rights and policies',
+      ...(dependents.length > 0 ? [`It does not bring back: ${dependents.join(', ')}`] : []),
+    ]
+  }
+  const rows = await compareRows(sessions, plan)
+  const [missing, changed] = [await count(sessions.restored, rows.missing), await count(sessions.restored, rows.changed)]
+  const { triggers } = plan.existing
+  return [
+    `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, by the key (${plan.key.join(', ')})`,
+    ...(changed > 0 ? [`It leaves ${plural(changed, 'changed row')} alone. For the old values in a new table, add --into NAME`] : []),
+    ...(triggers.length > 0 ? [`These triggers fire, unless you add --no-triggers: ${triggers.join(', ')}`] : []),
+  ]
+}

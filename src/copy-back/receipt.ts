@@ -1,0 +1,25 @@
+/** A worker may die between the commit and its answer. The next attempt asks the server what became of that transaction. */
+import { readFile, rename, writeFile } from 'node:fs/promises'
+import { HoldfastError } from '../core/errors.ts'
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { valuesOf } from './sessions.ts'
+
+/** Notes the open transaction and its result in a file; to be called before the commit. */
+export async function writeReceipt(live: Client, file: string, result: unknown): Promise<void> {
+  const [transaction] = await valuesOf(live, 'select txid_current()')
+  await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
+  await rename(`${file}.${transaction}`, file)
+}
+
+/** The result of an earlier attempt that has committed. Throws SOURCE_LOCKED while its transaction is open. */
+export async function committedResult<T>(live: Client, file: string): Promise<T | undefined> {
+  const text = await readFile(file, 'utf8').catch((error: NodeJS.ErrnoException) => {
+    if (error.code !== 'ENOENT') throw error
+  })
+  if (text === undefined) return undefined
+  const { transaction, result } = JSON.parse(text) as { transaction: string; result: T }
+  const [status] = await valuesOf(live, 'select txid_status($1)', transaction)
+  if (status === 'in progress')
+    throw new HoldfastError('SOURCE_LOCKED', `An earlier attempt to copy back is still open, as transaction ${transaction}`)
+  return status === 'committed' ? result : undefined
+}

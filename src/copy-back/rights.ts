@@ -1,0 +1,60 @@
+/** A table that is created in the live database lets in the same roles as the restored one, and no others. */
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { valuesOf } from './sessions.ts'
+import type { Table } from './tables.ts'
+
+const GRANTEE = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
+const TO = `${GRANTEE} || case when a.is_grantable then ' with grant option' else '' end`
+const RIGHTS = `aclexplode(coalesce(c.relacl, acldefault(case c.relkind when 'S' then 's' else 'r' end::"char", c.relowner))) a`
+
+/** Default privileges give a new table rights that somebody may have revoked from the old one. */
+export async function revokeAll(live: Client, name: string): Promise<void> {
+  const roles = await valuesOf(live, `select distinct ${GRANTEE} from pg_class c, ${RIGHTS} where c.oid = $1::regclass`, name)
+  if (roles.length > 0) await live.query(`revoke all on ${name} from ${roles.join(', ')} cascade`)
+}
+
+/** Statements that give `target` the rights on the table or sequence `name`, and on its columns. */
+export const grantsOf = (restored: Client, name: string, target = name): Promise<string[]> =>
+  valuesOf(
+    restored,
+    `select format('grant %s on %s to %s', string_agg(what, ', '), $2::text, whom) from (
+       select a.privilege_type as what, ${TO} as whom from pg_class c, ${RIGHTS} where c.oid = $1::regclass
+       union all select format('%s (%I)', a.privilege_type, attname), ${TO} from pg_attribute, aclexplode(attacl) a
+         where attrelid = $1::regclass and not attisdropped) rights group by whom`,
+    name,
+    target,
+  )
+
+/** Statements that create a schema with its owner and its rights. */
+export const schemaOf = (restored: Client, schema: string): Promise<string[]> =>
+  valuesOf(
+    restored,
+    `select format('create schema if not exists %I authorization %s', nspname, nspowner::regrole) from pg_namespace where oid = $1::regnamespace
+     union all select format('grant %s on schema %I to %s', a.privilege_type, nspname, ${TO}) from pg_namespace, aclexplode(nspacl) a
+       where oid = $1::regnamespace`,
+    schema,
+  )
+
+/** Statements that give `target` the row-level security of a table. */
+export async function policiesOf(restored: Client, { name, bareName }: Table, target: string): Promise<string[]> {
+  const [oid] = await valuesOf<number>(restored, 'select $1::regclass::oid', name)
+  const [[, newName = ''] = []] = await valuesOf<string[]>(restored, 'select parse_ident($1)', target)
+  const hasPolicies = (await valuesOf(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
+  await restored.query('begin')
+  try {
+    // A policy with a subquery names its table: PostgreSQL prints it with the new name meanwhile.
+    if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
+    return await valuesOf(
+      restored,
+      `select format('alter table %s enable row level security', $2::text) from pg_class where oid = $1 and relrowsecurity
+       union all select format('alter table %s force row level security', $2::text) from pg_class where oid = $1 and relforcerowsecurity
+       union all select format('create policy %I on %s as %s for %s to %s %s %s', policyname, $2::text, permissive, cmd,
+           (select string_agg(quote_ident(role), ', ') from unnest(roles) role), 'using (' || qual || ')', 'with check (' || with_check || ')')
+         from pg_policies where format('%I.%I', schemaname, tablename) = $1::regclass::text`,
+      oid,
+      target,
+    )
+  } finally {
+    await restored.query('rollback')
+  }
+}

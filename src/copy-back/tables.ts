@@ -1,0 +1,103 @@
+/** What the catalog says about a table: the same question for the restored instance and for the live database. */
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { USERS_PATH } from '../drivers/postgres-common/session.ts'
+import { valuesOf } from './sessions.ts'
+
+/** Names are quoted where SQL needs it, unless they are called bare. */
+export interface Table {
+  /** `schema.table`. */
+  name: string
+  schema: string
+  bareName: string
+  bareOwner: string
+  isPartitioned: boolean
+  /** Row-level security applies to its owner, too. */
+  forcesPolicies: boolean
+  /** The table first, then its partitions or the tables that inherit from it. */
+  tree: string[]
+  columns: Column[]
+  /** The columns of each key that identifies a row; the primary key first. */
+  keys: string[][]
+  /** Sequences that its columns own. */
+  sequences: string[]
+  /** Triggers that fire on INSERT. */
+  triggers: string[]
+  /** Rules with which PostgreSQL refuses INSERT … ON CONFLICT. */
+  rules: string[]
+  /** Tables that its foreign keys refer to. */
+  references: string[]
+  /** What DROP … CASCADE takes along: foreign keys of other tables, views, and its place in publications. */
+  dependents: string[]
+}
+
+export interface Column {
+  name: string
+  /** With its collation, as CREATE TABLE takes it. */
+  type: string
+  isGenerated: boolean
+}
+
+const USER_TABLES = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+  where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
+
+/** Names of all tables but partitions. */
+export const userTables = (client: Client): Promise<string[]> => valuesOf(client, `${USER_TABLES} and not c.relispartition order by 1`)
+
+/** The table that a person means. Without a schema it is the first on the search path, or the only one of that name. */
+export async function findTable(client: Client, typed: string): Promise<Table | undefined> {
+  const [parts = []] = await valuesOf<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
+    // Not a name at all, like one with an open quote.
+    if (error.code === '22023') return []
+    throw error
+  })
+  if (parts.length > 2) return undefined
+  const called = `${USER_TABLES} and c.relname = $1::name and n.nspname = coalesce($2::name, n.nspname)`
+  const place = `(select min(path.at) from ${USERS_PATH} where path.schema = n.nspname)`
+  const values = [parts.at(-1), parts.at(-2)]
+  const all = await valuesOf(client, called, ...values)
+  const [name] = all.length > 1 ? await valuesOf(client, `${called} and ${place} > 0 order by ${place}`, ...values) : all
+  return name === undefined ? undefined : (await client.query<Table>(TABLE, [name])).rows[0]
+}
+
+/**
+ * A key does not count if it lets a row in twice: a partial one, an expression, a column that may be null. ON CONFLICT refuses a
+ * deferrable one, and a key does not reach into tables that inherit, unless they are partitions.
+ */
+const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
+  from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
+  where i.indrelid = c.oid and i.indisunique and i.indisvalid and i.indpred is null and i.indexprs is null
+    and not exists (select from pg_index d where d.indrelid = c.oid and not d.indimmediate)
+    and (c.relkind = 'p' or not exists (select from pg_inherits h where h.inhparent = c.oid))
+  group by i.indexrelid, i.indisprimary, to_jsonb(i) ->> 'indnullsnotdistinct'
+  having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
+  order by i.indisprimary desc, i.indexrelid`
+
+const TABLE = `with recursive tree (oid) as (
+    select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
+  ), views (oid) as (
+    select oid from tree union select w.ev_class from views
+      join pg_depend d on d.refclassid = 'pg_class'::regclass and d.refobjid = views.oid and d.classid = 'pg_rewrite'::regclass
+      join pg_rewrite w on w.oid = d.objid join pg_class v on v.oid = w.ev_class and v.relkind in ('v', 'm')
+  )
+  select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
+    pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
+    array(select oid::regclass::text from tree) as tree,
+    array(select json_build_object('name', quote_ident(a.attname), 'isGenerated', a.attgenerated <> '', 'type', format_type(a.atttypid, a.atttypmod)
+        || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)
+      from pg_attribute a join pg_type t on t.oid = a.atttypid where a.attrelid = c.oid and a.attnum > 0 order by a.attnum) as columns,
+    array(select to_json(columns) from (${KEYS}) keys) as keys,
+    array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid
+      where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
+      order by 1) as sequences,
+    array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
+      where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
+    array(select quote_ident(w.rulename) from pg_rewrite w
+      where w.ev_class = c.oid and (w.ev_type = '2' or w.ev_type = '3' and w.ev_enabled in ('O', 'A')) order by 1) as rules,
+    array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references,
+    array(select format('foreign key %I of %s', k.conname, k.conrelid::regclass) from pg_constraint k
+        where k.contype = 'f' and k.conparentid = 0 and k.confrelid in (table tree) and k.conrelid not in (table tree)
+      union select 'view ' || oid::regclass::text from views where oid not in (table tree)
+      union select format('its place in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
+        where r.prrelid in (table tree)
+      order by 1) as dependents
+  from pg_class c where c.oid = $1::regclass`

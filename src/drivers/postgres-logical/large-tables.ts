@@ -1,0 +1,99 @@
+/** pg_restore loads each table by one session, so its other jobs idle while a very large one comes in. Here all sessions load that one. */
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { pipeline } from 'node:stream/promises'
+import pg from 'pg'
+import { from as copyFrom } from 'pg-copy-streams'
+import type { Artifact } from '../../core/records.ts'
+import { startChain } from '../../process/chain.ts'
+import { type Client, closeSession, connect } from '../postgres-common/connect.ts'
+import { type Entry, sqlNameOf } from './archive-head.ts'
+import { sizesByEntry } from './pieces.ts'
+import type { Archive } from './second-pass.ts'
+import { together } from './together.ts'
+
+/** Of the entries to load, the tables that fill several objects and are clearly more than one job's share of all rows. */
+export function largeTables(entries: readonly Entry[], data: readonly Artifact[], jobs: number): Entry[] {
+  const objects = sizesByEntry(data)
+  const bytesOf = ({ id }: Entry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
+  const share = entries.reduce((sum, entry) => sum + bytesOf(entry), 0) / jobs
+  // A table of an extension has its unique indexes already: two sessions could wait for each other.
+  const own = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
+  return entries.filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share && own.has(sqlNameOf(entry)))
+}
+
+interface Loading {
+  connection: string
+  database: string
+  config: { binDir: string }
+  /** For a file of our own. */
+  dir: string
+  jobs: number
+}
+
+/** False if the server refused a row: the table is empty then, and pg_restore will report why. */
+export async function loadSideBySide(load: Loading, archive: Archive, entry: Entry, signal: AbortSignal): Promise<boolean> {
+  const list = join(load.dir, `large-${entry.id}`)
+  await writeFile(list, `${entry.id};\n`)
+  const args = ['--file=-', `--use-list=${list}`, archive.head]
+  const script = startChain([{ program: join(load.config.binDir, 'pg_restore'), args }], { signal })
+  const batches = rowBatches(script.stdout)
+  const encoding = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
+  const failed = new AbortController()
+  const sessions: Client[] = []
+  const fill = (client: Client) => async () => {
+    // Without `return`: a session that ends must not end the rows of the others.
+    await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(entry.copy)))
+  }
+  try {
+    const options = { database: load.database, signal: AbortSignal.any([signal, failed.signal]) }
+    while (sessions.length < load.jobs) sessions.push(await connect(load.connection, options))
+    for (const client of sessions) await client.query(`${encoding} set xmloption = content; begin read write`)
+    const isFilled = await together(sessions.map(fill), async () => failed.abort()).then(
+      () => true,
+      (error: unknown) => (error instanceof pg.DatabaseError ? false : Promise.reject(error)),
+    )
+    if (isFilled) for (const client of sessions) await client.query('commit')
+    return isFilled
+  } finally {
+    await Promise.all([script.stop(), ...sessions.map(closeSession)])
+  }
+}
+
+const BATCH_BYTES = 256 * 1024
+const NEWLINE = 10
+const BEGIN = ' FROM stdin;\n'
+const END = '\\.\n'
+
+/** Whole rows of the one COPY in a script of pg_restore. Throws if the script ends within them. */
+export async function* rowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
+  let hasBegun = false
+  for await (let lines of wholeLines(script, batchBytes)) {
+    if (!hasBegun) {
+      hasBegun = lines.includes(BEGIN)
+      if (!hasBegun) continue
+      lines = lines.subarray(lines.indexOf(BEGIN) + BEGIN.length)
+    }
+    let end = lines.indexOf(END)
+    while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END, end + 1)
+    yield end < 0 ? lines : lines.subarray(0, end)
+    if (end >= 0) return
+  }
+  throw new Error('pg_restore ended within the rows of a table')
+}
+
+async function* wholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
+  let chunks: Buffer[] = []
+  let bytes = 0
+  for await (const chunk of stream) {
+    bytes += chunk.length
+    const end = bytes < batchBytes ? 0 : chunk.lastIndexOf(NEWLINE) + 1
+    if (end > 0) {
+      yield Buffer.concat([...chunks, chunk.subarray(0, end)])
+      chunks = []
+      bytes = 0
+    }
+    chunks.push(chunk.subarray(end))
+  }
+  yield Buffer.concat(chunks)
+}

@@ -1,0 +1,123 @@
+/** The runs of pg_restore that fill a database from an archive on this machine: definitions, rows, then indexes and constraints. */
+import { writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { Command } from '../../process/command.ts'
+import { withDatabase } from '../postgres-common/connect.ts'
+import { programEnvironment } from '../postgres-common/session.ts'
+import { databaseArgument } from '../postgres-common/words.ts'
+import { type Entry, sqlNameOf } from './archive-head.ts'
+import { largeTables, loadSideBySide } from './large-tables.ts'
+import { piecesOf } from './pieces.ts'
+import type { ReadySource } from './programs.ts'
+import { runRestore } from './refused.ts'
+import { holdsRowsOf, isRows, tablesCalled } from './rows-of.ts'
+import { type Archive, loadAgain, MISSING_ROWS, makeAgain, NOT_VALID } from './second-pass.ts'
+
+export interface ArchiveLoad {
+  config: ReadySource
+  manifest: Manifest
+  /** Of a superuser, to any database of the server. */
+  connection: string
+  /** Name of the database to make. */
+  database: string
+  /** An existing folder for the dump's files, removed by the caller. */
+  dir: string
+  jobs: number
+  /** A copy to look at: it logs in to no other server. */
+  quarantined?: boolean
+  /** Only their rows, by names as `schema.table`; all definitions come back nevertheless. */
+  tables?: readonly string[] | undefined
+}
+
+export interface LocalArchive extends Archive {
+  /** What pg_restore is given: the file, or the folder. */
+  path: string
+}
+
+interface Pass {
+  sections?: ('pre-data' | 'data' | 'post-data')[]
+  /** All of them by default. */
+  entries?: readonly Entry[] | undefined
+  /** The archive creates the database, too. */
+  creates?: boolean
+  /** Foreign keys are there already, and the rows that they refer to are not. */
+  unchecked?: boolean
+}
+
+const NO_TRIGGERS = { session_replication_role: 'replica' }
+
+/** One run of pg_restore, and a second try of what it was refused. Gives a warning for each object that is not as it was. */
+export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
+  const { config, connection, database, dir, jobs, quarantined } = load
+  const { sections = [], entries, creates, unchecked } = pass
+  const command = (args: string[], settings: Record<string, string>): Command => ({
+    program: join(config.binDir, 'pg_restore'),
+    args: ['--no-password', ...args, archive.path],
+    env: loadEnvironment(connection, database, settings),
+  })
+  const into = `--dbname=${databaseArgument(database)}`
+  const args = [`--jobs=${jobs}`, ...(creates ? ['--create', '--dbname=template1'] : [into]), ...sections.map((one) => `--section=${one}`)]
+  if (quarantined) args.push('--no-tablespaces')
+  if (entries) {
+    await writeFile(join(dir, 'wanted'), entries.map(({ id }) => `${id};\n`).join(''))
+    args.push(`--use-list=${join(dir, 'wanted')}`)
+  }
+  const refused = await runRestore(command(args, unchecked ? NO_TRIGGERS : {}), signal)
+  const restore = (list: string, role: string) =>
+    command([into, `--use-list=${list}`, ...(role === '' ? [] : [`--role=${role}`])], NO_TRIGGERS)
+  const chosen = { ...archive, entries: entries ?? archive.entries }
+  return [...(await makeAgain(load, archive, refused)), ...(await loadAgain({ ...load, archive: chosen, restore, signal }, refused))]
+}
+
+/** Rows, indexes and constraints, once the tables are there. */
+export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
+  if (!load.tables) return restoreRows(load, archive, archive.entries, signal)
+  const tables = tablesCalled(archive.entries, load.tables, load.manifest)
+  const wanted = archive.entries.filter((entry) => !isRows(entry.kind) || holdsRowsOf(tables, entry))
+  const hasPartitions = wanted.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(sqlNameOf(entry)))
+  const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, wanted, signal)
+  const lost = warnings.find((warning) => MISSING_ROWS.test(warning))
+  if (lost !== undefined)
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${load.tables.join(', ')}: ${lost}`, {
+      object: load.manifest.id,
+      next: 'correct what the message names, or restore another recovery point',
+    })
+  // Rows of other tables are not there to keep a foreign key.
+  return warnings.filter((warning) => !(NOT_VALID.test(warning) && warning.includes('foreign key')))
+}
+
+async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: readonly Entry[], signal: AbortSignal): Promise<string[]> {
+  let left = wanted
+  for (const table of largeTables(wanted, piecesOf(load.manifest)?.data ?? [], load.jobs))
+    if (await loadSideBySide(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
+  return restorePass(load, archive, { sections: ['data', 'post-data'], entries: left === archive.entries ? undefined : left }, signal)
+}
+
+/** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: it gets its keys while it is empty. */
+async function restoreKeysFirst(
+  load: ArchiveLoad,
+  archive: LocalArchive,
+  wanted: readonly Entry[],
+  signal: AbortSignal,
+): Promise<string[]> {
+  const { keys = [], rest = [] } = Object.groupBy(wanted, ({ kind }) => (/^INDEX|^(?:FK )?CONSTRAINT/.test(kind) ? 'keys' : 'rest'))
+  return [
+    ...(await restorePass(load, archive, { sections: ['post-data'], entries: keys }, signal)),
+    ...(await restorePass(load, archive, { sections: ['data', 'post-data'], entries: rest, unchecked: true }, signal)),
+  ]
+}
+
+/** Settings of the session win over those of roles and databases, which were for the source's programs. */
+export function loadEnvironment(connection: string, database: string, more: Record<string, string> = {}): Record<string, string> {
+  return programEnvironment(withDatabase(connection, database), {
+    default_transaction_read_only: 'off',
+    lc_messages: 'C',
+    lock_timeout: '0',
+    role: 'none',
+    synchronous_commit: 'off',
+    maintenance_work_mem: '128MB',
+    ...more,
+  })
+}

@@ -1,0 +1,119 @@
+/** A copy-back gives nobody more rights, happens whole and once, and does not keep applications waiting. */
+import { describe, expect, it } from 'vitest'
+import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
+import { connect } from '../support/session.ts'
+
+useDatabases()
+
+const T = 'create table t (id serial primary key, secret text); insert into t values (default), (default); alter table t owner to app'
+const GUARDED = `${T}; create table allowed (id int); grant select (id) on t to reader; grant insert on t to reader with grant option;
+  alter table t enable row level security, force row level security; create policy few on t using (exists (select from allowed a where a.id = t.id));
+  create policy never on t as restrictive for insert to reader with check (false); alter default privileges grant all on tables to public`
+const rightsOf = (database: string, table: string) =>
+  cluster.query(
+    `select relowner, array(select unnest(relacl)::text order by 1) as rights, relrowsecurity, relforcerowsecurity,
+       array(select attacl::text from pg_attribute where attrelid = c.oid and attnum > 0 order by attnum) as columns,
+       array(select replace((policyname, permissive, roles, cmd, qual, with_check)::text, relname || '.id', '') from pg_policies where tablename = relname order by 1)
+     from pg_class c where relname = '${table}'`,
+    database,
+  )
+
+describe('rights', () => {
+  it.each([undefined, 'before'])(
+    'are those of the old table, with its owner and policies, whatever new tables get (into: %s)',
+    async (into) => {
+      await mistake(GUARDED, 'drop table t')
+      expect(await copyBack('t', { into })).toMatchObject({ tables: [{ rows: 2 }], warnings: [] })
+      expect(await rightsOf('live', into ?? 't')).toEqual(await rightsOf('copy', 't'))
+    },
+  )
+
+  it('keep no row out, also where policies apply to the owner', async () => {
+    await mistake(GUARDED, 'delete from t')
+    await copyBack('t')
+    expect([await values('select count(*) from t'), await values(`select from pg_roles where rolname ~ 'holdfast'`)]).toEqual([['2'], []])
+  })
+
+  it("of triggers, deferred ones too, are the owner's and not the superuser's", async () => {
+    await mistake(
+      `${T}; create table seen (who name); grant insert on seen to app;
+       create function note() returns trigger language plpgsql as $$ begin insert into seen values (current_user); return new; end $$;
+       create trigger early before insert on t for each row execute function note();
+       create constraint trigger late after insert on t initially deferred for each row execute function note()`,
+      'delete from t where id = 1',
+    )
+    await copyBack('t')
+    expect(await values('select who from seen')).toEqual(['app', 'app'])
+  })
+
+  it.each(['drop table t', 'truncate t restart identity'])(
+    'that the backup role lacks are named, and that grant is enough (%s)',
+    async (sql) => {
+      await mistake(`${T}; grant create on schema public to app`, sql)
+      const asBackup = { live: async () => `${cluster.connection('live')} user=backup` }
+      const grant = 'grant app to backup;'
+      expect(await preview('t', asBackup)).toContain(grant)
+      await expect(copyBack('t', asBackup)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining(grant) })
+      await live(grant)
+      await copyBack('t', asBackup).finally(() => live('revoke app from backup'))
+      expect(await values('insert into t default values returning id, (select count(*) from t)')).toEqual(['3 2'])
+    },
+  )
+})
+
+describe('tables that belong together', () => {
+  const LINES = `${T}; create table lines (id int primary key, t int constraint to_t references t); insert into lines values (1, 1);
+    comment on constraint to_t on lines is 'why'`
+  const keys = () => values(`select convalidated, obj_description(oid, 'pg_constraint') from pg_constraint where contype = 'f'`)
+
+  it.each(['truncate t, lines', 'drop table t, lines'])('come back in the order of their foreign keys (%s)', async (sql) => {
+    await mistake(LINES, sql)
+    expect(await copyBack(['lines', 't'])).toMatchObject({ tables: [{ rows: 2 }, { rows: 1 }], warnings: [] })
+    expect(await keys()).toEqual(['true why'])
+  })
+
+  it('come back all or not at all', async () => {
+    await mistake(LINES, 'truncate t, lines; alter table lines add check (id > 1)')
+    await expect(copyBack(['lines', 't'])).rejects.toMatchObject({ code: 'SOURCE_UNFIT', retryable: false })
+    expect(await values('select count(*) from t')).toEqual(['0'])
+  })
+
+  it('are not emptied by one whose rows were not restored', async () => {
+    await mistake(LINES, 'drop table lines')
+    await expect(copyBack('lines', { restoredTables: ['public.t'] })).rejects.toMatchObject({ code: 'NOT_FOUND' })
+  })
+
+  it('a dropped one comes back although the rows that it refers to are gone', async () => {
+    await mistake(LINES, 'drop table lines; delete from t')
+    expect((await copyBack('lines')).warnings).toEqual([expect.stringContaining('to_t of public.lines is NOT VALID')])
+    expect(await keys()).toEqual(['false why'])
+  })
+
+  it('a foreign key does not wait behind a long transaction, where all writers would queue; the warning has its statement', async () => {
+    await mistake(LINES, 'drop table lines')
+    const other = await connect(cluster.connection('live'))
+    await other.query('begin; insert into t default values')
+    const { warnings } = await copyBack('lines').finally(() => other.end())
+    await live(warnings[0]?.split('To try again: ')[1] ?? '')
+    expect([await values('select count(*) from lines'), await keys()]).toEqual([['1'], ['true ']])
+  })
+
+  it('a dropped partition goes back into its table, and tables that inherit keep their own rows', async () => {
+    await mistake(
+      `create table p (id int primary key) partition by list (id); create table p1 partition of p for values in (1); create index on p ((id + 1));
+       create table a (n int); create table b (m int) inherits (a); insert into p values (1); insert into a values (1); insert into b values (2, 3)`,
+      'drop table p1, a, b',
+    )
+    await copyBack(['p1', 'a'])
+    expect(await values('select id, a.n as a, b.* from p, only a, b')).toEqual(['1 1 2 3'])
+  })
+})
+
+it('an attempt that was given up writes nothing, and one that has committed is not repeated', async () => {
+  await mistake('create table t (n int); insert into t values (1)', 'drop table t')
+  const receipt = newReceipt()
+  await expect(copyBack('t', { receipt, beforeCommit: () => Promise.reject(new Error('stale')) })).rejects.toThrow('stale')
+  const first = await copyBack('t', { receipt })
+  expect([first.tables[0]?.way, await copyBack('t', { receipt })]).toEqual(['recreate', first])
+  expect(await values(`select tablename from pg_tables where schemaname = 'public'`)).toEqual(['t'])
+})

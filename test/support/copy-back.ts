@@ -1,0 +1,43 @@
+/** Two databases for tests of copy-back: `copy` is the database as it was, `live` the same after a mistake. */
+import { randomUUID } from 'node:crypto'
+import { join } from 'node:path'
+import { afterAll, beforeAll, beforeEach } from 'vitest'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { type CopyBackOrder, copyTablesBack } from '../../src/copy-back/copy-back.ts'
+import { previewTables } from '../../src/copy-back/preview.ts'
+
+export let cluster: Cluster
+
+export function useDatabases(): void {
+  beforeAll(async () => {
+    cluster = await createCluster()
+    await cluster.query('create role app; create role reader; create role backup login in role pg_read_all_data')
+  })
+  afterAll(async () => cluster?.destroy())
+  beforeEach(async () => {
+    for (const name of ['copy', 'live']) await cluster.query(`drop database if exists ${name} with (force)`)
+    await cluster.query('create database copy')
+  })
+}
+
+export const live = (sql: string) => cluster.query(sql, 'live')
+export const values = async (sql: string) => (await live(sql)).map((row) => Object.values(row).join(' '))
+
+export async function mistake(before: string, after: string): Promise<void> {
+  await cluster.query(before, 'copy')
+  await cluster.query('create database live template copy')
+  await live(after)
+}
+
+export const newReceipt = (): string => join(cluster.socketDir, randomUUID())
+
+const orderOf = (tables: string[], more: Partial<CopyBackOrder> = {}): CopyBackOrder => ({
+  ...{ restored: cluster.connection('copy'), live: async () => cluster.connection('live'), suffix: '0a1b2c', tables, triggers: true },
+  ...{ signal: new AbortController().signal, receipt: newReceipt(), beforeCommit: async () => {}, ...more },
+})
+
+export const copyBack = (tables: string | string[], more?: Partial<CopyBackOrder>) => copyTablesBack(orderOf([tables].flat(), more))
+export const look = (...names: string[]) => previewTables(orderOf(names), names)
+/** What a person reads before they copy it back. */
+export const preview = async (name: string, more?: Partial<CopyBackOrder>) =>
+  (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')

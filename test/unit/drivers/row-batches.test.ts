@@ -1,0 +1,28 @@
+import { Readable } from 'node:stream'
+import fc from 'fast-check'
+import { expect, it } from 'vitest'
+import { rowBatches } from '../../../src/drivers/postgres-logical/large-tables.ts'
+
+const HEAD = 'SET row_security = off;\nCOPY public.t (a) FROM stdin;\n'
+
+async function batchesOf(script: string, chunkBytes: number, batchBytes: number): Promise<string[]> {
+  const chunks = (script.match(new RegExp(`.{1,${chunkBytes}}`, 'gs')) ?? []).map((text) => Buffer.from(text))
+  const batches: string[] = []
+  for await (const batch of rowBatches(Readable.from(chunks), batchBytes)) batches.push(batch.toString())
+  return batches
+}
+
+it('each row is in one batch, whole, wherever the stream is cut and whatever the row looks like', async () => {
+  const row = fc.constantFrom('\n', 'a\n', '\\\\.\n', '\\N\n', 'x FROM stdin;\n', `${'long'.repeat(30)}\n`)
+  const size = fc.integer({ min: 1, max: 80 })
+  await fc.assert(
+    fc.asyncProperty(fc.array(row), size, size, async (rows, chunkBytes, batchBytes) => {
+      const batches = await batchesOf(`${HEAD}${rows.join('')}\\.\n\n-- done\n`, chunkBytes, batchBytes)
+      expect(batches.flatMap((batch) => batch.match(/.*\n|.+/g) ?? [])).toEqual(rows)
+    }),
+  )
+})
+
+it('rows without their end are not taken for the whole table', async () => {
+  await expect(batchesOf(`${HEAD}a\n`, 8, 8)).rejects.toThrow('ended within the rows')
+})
