@@ -3,14 +3,13 @@ import type { Cluster } from '../toolbox/postgres.ts'
 import { type Bench, orStopped } from './bench.ts'
 import { DATABASE } from './names.ts'
 
-const TABLES = 4
 /** Heap and indexes together. */
 const BYTES_PER_ROW = 210
 
-export async function fill(cluster: Cluster, { size, say, signal }: Bench): Promise<void> {
-  const rows = Math.max(1_000, Math.round(size / TABLES / BYTES_PER_ROW))
-  for (let number = 1; number <= TABLES; number++) {
-    say(`filling table ${number} of ${TABLES} with ${rows} rows`)
+export async function fill(cluster: Cluster, { size, say, signal }: Bench, tables: number): Promise<void> {
+  const rows = Math.max(1_000, Math.round(size / tables / BYTES_PER_ROW))
+  say(`filling ${tables} tables with ${rows} rows each`)
+  for (let number = 1; number <= tables; number++) {
     await orStopped(cluster.query(statementsFor(`orders_${number}`, rows), DATABASE), signal)
   }
   // Else the first who reads writes what the transactions left open.

@@ -11,6 +11,7 @@ import { benchRocksdb } from './rocksdb.ts'
 import { startSource } from './source.ts'
 import { benchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
+import { benchTables } from './tables.ts'
 
 export interface Group {
   parts: readonly string[]
@@ -27,8 +28,13 @@ export const GROUPS: readonly Group[] = [
       if (readers) await benchReaders(bench, source)
       if (physical) await benchPhysicalBackup(bench, source)
       if (physical || verify) await benchPhysicalRestore(bench, source, { restore: physical ?? false, verify: verify ?? false })
-      if (verify) await benchLogicalRestore(bench, source)
+      if (verify) await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify })
     },
+  },
+  { parts: ['tables'], run: benchTables },
+  {
+    parts: ['large'],
+    run: async (bench) => benchLogicalRestore(bench, await startSource(bench, 1), { shape: 'one large table', verify: false }),
   },
   { parts: ['memory'], run: benchMemory },
   { parts: ['status'], run: benchStatus },

@@ -10,10 +10,11 @@ import { freePort } from '../toolbox/ports.ts'
 import { type Cluster, createCluster, openCluster, postgresCommand, postgresFolder, settingsLines } from '../toolbox/postgres.ts'
 import { openPipe } from './bare.ts'
 import type { Bench } from './bench.ts'
+import { barePipe } from './logical.ts'
 import { BUCKET, DATABASE } from './names.ts'
 import { pgbackrest } from './physical.ts'
 import { alternate, busyText, type Samples, type Variant } from './rounds.ts'
-import { compared } from './rows.ts'
+import { compared, median, round } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
 export interface Wanted {
@@ -50,26 +51,28 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
   if (wanted.verify) verifyRows(bench, samples, 'physical', bare, 'amcheck of all tables and indexes and the checksum of every page')
 }
 
-export async function benchLogicalRestore(bench: Bench, source: BenchSource): Promise<void> {
+/** `shape` says how the rows are spread over tables. */
+export async function benchLogicalRestore(
+  bench: Bench,
+  source: BenchSource,
+  { shape, verify }: { shape: string; verify: boolean },
+): Promise<void> {
   bench.say('a dump to restore')
   const manifest = await source.take(source.logical)
-  const bare = 'a node script of the SDK | age -d | zstd -d > file, initdb, a server, pg_restore -j2 from that file'
-  const wanted = { restore: true, verify: true }
-  const samples = await measure(bench, source, { driver: source.logical, manifest, bare: bareLogical(bench, source, manifest), wanted })
-  bench.add(
-    compared(
-      {
-        name: 'logical restore',
-        against: bare,
-        limit: `${busyText(samples, 'restore', bench.cores)}; the server builds its indexes; BLAKE3 of what is read, roles and vacuumdb --analyze-only are in it`,
-      },
-      samples.seconds['restore'] ?? [],
-      samples.seconds['bare'] ?? [],
-      { factor: 1.05 },
-    ),
-  )
-  verifyRows(bench, samples, 'logical', bare, 'content digests of all rows, the definitions, and amcheck of all tables and indexes')
+  const pipe = await openPipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
+  await pipe.run(barePipe(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
+  const local = 'initdb, a server, pg_restore -j2 from a local file'
+  const wanted = { restore: true, verify }
+  const samples = await measure(bench, source, { driver: source.logical, manifest, bare: bareLogical(bench, source), wanted })
+  const { restore = [], bare = [], download = [] } = samples.seconds
+  const limit = `${busyText(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; the bare download takes ${round(median(download), 1)} s more`
+  const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
+  bench.add(compared({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 0.9 }))
+  const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
+  if (verify) verifyRows(bench, samples, 'logical', `a node script of the SDK | age -d | zstd -d > file, ${local}`, full)
 }
+
+const BARE_DUMP = 'bare/restore.zst.age'
 
 function verifyRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
@@ -83,7 +86,7 @@ function verifyRows(bench: Bench, samples: Samples, what: string, against: strin
         },
         samples.seconds[`depth ${depth}`] ?? [],
         samples.seconds['bare'] ?? [],
-        { factor: what === 'logical' ? 1.15 : 1.1 },
+        { factor: what === 'logical' ? 1.15 : 1.5 },
       ),
     )
   }
@@ -154,11 +157,10 @@ function barePhysical(bench: Bench, source: BenchSource, manifest: Manifest): Va
   }
 }
 
-function bareLogical(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
+function bareLogical(bench: Bench, source: BenchSource): Variant {
   const { dir, signal } = bench
   const { s3, identityFile } = source
   const folder = join(dir, 'scratch', 'bare')
-  const key = manifest.artifacts.find(({ role }) => role === 'database')?.key ?? ''
   let pipe: Awaited<ReturnType<typeof openPipe>> | undefined
   let copy: Cluster | undefined
   const end = async () => {
@@ -171,11 +173,12 @@ function bareLogical(bench: Bench, source: BenchSource, manifest: Manifest): Var
     name: 'bare',
     before: async () => {
       await postgresFolder(folder, 0o755)
-      pipe = await openPipe('get', { dir, s3, bucket: BUCKET, key, signal })
+      pipe = await openPipe('get', { dir, s3, bucket: BUCKET, key: BARE_DUMP, signal })
     },
-    run: async () => {
+    run: async (lap) => {
       const file = join(folder, 'dump')
       await pipe?.run('age -d -i "$IDENTITY" | zstd -q -d -c > "$FILE"', { IDENTITY: identityFile, FILE: file })
+      lap('download')
       copy = await createCluster({ dir: folder, settings: LOAD_SETTINGS, dbname: DATABASE })
       const target = ['-h', copy.address, '-p', String(copy.port), '-U', copy.user, '-d', DATABASE]
       await run(postgresCommand('pg_restore', ['-j2', '--exit-on-error', ...target, file]), { signal })

@@ -2,7 +2,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { logicalSource, physicalSource } from '../../src/config/schema.ts'
-import type { PointKind } from '../../src/core/ids.ts'
+import { type PointKind, pointId } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
 import type { ArtifactSource, DriverContext, SourceDriver } from '../../src/drivers/driver.ts'
@@ -36,13 +36,13 @@ export interface BenchSource {
   artifacts: ArtifactSource
   context: DriverContext
   /** Preflight and capture, as the dump activity does them, under an id that was not used before. */
-  take(driver: SourceDriver, kind?: PointKind): Promise<Manifest>
+  take(driver: SourceDriver, kind?: PointKind, base?: Manifest): Promise<Manifest>
   /** Removes what a backup stored beside pgBackRest's repository. */
   forget(manifest: Manifest): Promise<void>
   servers(): number[]
 }
 
-export async function startSource(bench: Bench): Promise<BenchSource> {
+export async function startSource(bench: Bench, tables = 4): Promise<BenchSource> {
   const { dir, say, cleanup, signal } = bench
   say('starting the S3 server')
   const s3 = await startS3({ dir: join(dir, 's3') })
@@ -66,7 +66,7 @@ export async function startSource(bench: Bench): Promise<BenchSource> {
     },
   })
   cleanup.add(() => cluster.destroy())
-  await fill(cluster, bench)
+  await fill(cluster, bench, tables)
   const backrestConfig = await archived(cluster, s3, dir)
   const common = { connection: 'given', repository: 'hot', osUser: OS_USER }
   const physical = { ...common, driver: 'postgres-physical', host: 'bench', stanza: STANZA, pgbackrestConfig: backrestConfig }
@@ -84,7 +84,7 @@ export async function startSource(bench: Bench): Promise<BenchSource> {
     physical: createPostgresPhysical(physicalSource.parse(physical), cluster.connection(DATABASE)),
     physicalBarrier: createPostgresPhysical(physicalSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
     artifacts: createSource({ store, identityFile, signal }),
-    take: (driver, kind = 'manual') => take(taken, driver, kind),
+    take: (driver, kind = 'manual', base) => take(taken, driver, kind, base),
     async forget({ artifacts }) {
       for (const { key } of artifacts) await store.delete(key)
     },
@@ -142,12 +142,13 @@ export async function take(
   { store, recipient, context }: Pick<BenchSource, 'store' | 'recipient' | 'context'>,
   driver: SourceDriver,
   kind: PointKind,
+  base?: Manifest,
 ): Promise<Manifest> {
-  const id = `20260101_${String(++points).padStart(6, '0')}_${kind}`
+  const id = pointId(new Date(Date.now() + 1000 * ++points), kind)
   const startedAt = new Date().toISOString()
   const { versions } = await driver.preflight(context)
   const sink = createSink({ store, prefix: `holdfast/v1/bench/${id}/data/`, attempt: 1, recipients: [recipient], signal: context.signal })
-  const request = { id, kind, attempt: 1 }
+  const request = { id, kind, attempt: 1, ...(base && { base }) }
   const snapshot = await driver.snapshot?.(context, request)
   const captured = await driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   await driver.removeSnapshot?.(context, id)

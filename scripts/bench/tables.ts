@@ -1,0 +1,50 @@
+/** A database of 100 equal tables: what it costs to restore one of them, and to back up after one has changed. */
+import { join } from 'node:path'
+import type { RestoreChoice } from '../../src/drivers/driver.ts'
+import type { Bench } from './bench.ts'
+import { DATABASE } from './names.ts'
+import { alternate, busyText, cpuText, type Variant } from './rounds.ts'
+import { compared, round } from './rows.ts'
+import { startSource } from './source.ts'
+
+const TABLES = 100
+
+export async function benchTables(bench: Bench): Promise<void> {
+  const { logical, cluster, context, artifacts, take, servers } = await startSource(bench, TABLES)
+  const base = await take(logical)
+  await cluster.query('update orders_50 set amount = amount + 1', DATABASE)
+  let next = base
+  const takeNext = async () => {
+    next = await take(logical, 'manual', base)
+  }
+  const variants = [
+    { name: 'first', run: () => take(logical) },
+    { name: 'next', run: takeNext },
+  ]
+  const backups = await alternate(variants, { ...bench, servers })
+  const name = `logical backup after 1 of ${TABLES} tables changed`
+  const limit = `${cpuText(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table: only its rows tell that it has not changed`
+  bench.add(
+    compared({ name, against: 'the first backup', limit }, backups.seconds['next'] ?? [], backups.seconds['first'] ?? [], { factor: 0.4 }),
+  )
+  bench.add({
+    ...{ name: `${name}, bytes stored`, against: 'those of one table', limit: 'roles and definitions are stored each time' },
+    ...{ value: round(next.storedBytes / (base.storedBytes / TABLES), 2), goal: 1.2, goalText: '1.2' },
+  })
+
+  const dir = join(bench.dir, 'scratch', 'hf')
+  const after = () => logical.destroy({ dir })
+  bench.cleanup.add(after)
+  const restore = (name: string, choice: RestoreChoice): Variant => ({
+    name,
+    after,
+    run: () => logical.restore(context, next, artifacts, { dir, choice }),
+  })
+  const restores = await alternate([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
+  const about = {
+    name: `restore of 1 of ${TABLES} tables`,
+    against: 'the restore of all',
+    limit: `${busyText(restores, 'one', bench.cores)}; initdb, the start of a server, and the definitions of all tables`,
+  }
+  bench.add(compared(about, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))
+}
