@@ -1,6 +1,7 @@
 /**
  * `npm run matrix`: the quickstart and a restore in place with each PostgreSQL that can be had here. Goes on after a failure, and
- * writes into docs/sources.md what was tested on what. `npm run matrix -- 17 18` is for some versions only.
+ * writes into docs/sources.md what was tested on what. `npm run matrix -- 17 18` is for some versions only. `--today` is for
+ * continuous integration: each day the next version, nothing is written, and a version that cannot be installed is skipped.
  */
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
@@ -36,20 +37,26 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 await ensureToolbox({ only: PAIR, signal: stop.signal })
 const own = String(Number.parseInt(await versionOf(join(POSTGRES_BIN, 'postgres')), 10))
 const others = PROGRAMS.flatMap(({ name }) => /^postgres-(\d+)$/.exec(name)?.[1] ?? [])
-const chosen = process.argv.slice(2)
+const all = [...new Set([own, ...others])].sort()
+const isDaily = process.argv.includes('--today')
+const chosen = isDaily ? [all[Math.floor(Date.now() / 86_400_000) % all.length]] : process.argv.slice(2)
 let failed = false
-for (const major of [...new Set([own, ...others])].sort()) {
+for (const major of all) {
   if (stop.signal.aborted || (chosen.length > 0 && !chosen.includes(major))) continue
+  let isInstalled = false
   try {
+    if (major !== own) await install(major)
+    isInstalled = true
     const { ok, row } = await test(major)
     if (!ok) failed = true
-    await write(major, row)
+    if (!isDaily) await write(major, row)
   } catch (error) {
-    failed = true
-    process.stdout.write(`PostgreSQL ${major}: ${messageOf(error)}\n`)
+    const isSkipped = isDaily && !isInstalled
+    if (!isSkipped) failed = true
+    process.stdout.write(`${isSkipped ? 'skipped: ' : ''}PostgreSQL ${major}: ${messageOf(error)}\n`)
   }
 }
-process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
+if (!isDaily) process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
 process.exitCode = stop.signal.aborted ? 130 : failed ? 1 : 0
 
 async function test(major: string): Promise<{ ok: boolean; row: string }> {
@@ -84,10 +91,13 @@ async function said(command: Command): Promise<string> {
   return / (\d\S*)/.exec((await run(command)).stdout)?.[1] ?? 'unknown'
 }
 
-/** Installs the programs. Debian's own pgBackRest may not know the version, so that the newest is linked in the folder. */
-async function binDirOf(major: string, folder: string): Promise<string> {
+async function install(major: string): Promise<void> {
   const names = [`postgres-${major}`, 'pgbackrest-newest']
   await ensureToolbox({ only: PROGRAMS.filter(({ name }) => names.includes(name)), signal: stop.signal })
+}
+
+/** Debian's own pgBackRest may not know the version, so that the newest is linked in the folder. */
+async function binDirOf(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))
   return postgresBin(Number(major) as PostgresVersion)
 }
