@@ -4,6 +4,7 @@ import type { BackupActivities } from '../activities/backup.ts'
 import type { ProofActivities } from '../activities/proof.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import type { ProofDepth } from '../src/core/records.ts'
+import { quoted } from '../src/core/shell.ts'
 import type { VerifyRestoreInput } from '../src/contract/inputs.ts'
 import type { Ended } from '../src/contract/messages.ts'
 import { failure, parseInput, rootFailure } from './lib/failure.ts'
@@ -28,15 +29,23 @@ export async function verifyRestore(given: VerifyRestoreInput): Promise<Verifica
     async () => {
       const lock = { work: 'verify', wait: true, what: `verification of ${source}`, view } as const
       const result = await whenReadable(view, (pinned) => withLocks([`points/${source}`], lock, () => prove(input, view, pinned)))
-      if (!result.ok)
-        throw failure('VERIFY_FAILED', `The verification of ${source} ${result.id} failed: ${result.failures.join('; ')}`, {
-          object: result.id,
-          details: { proof: result },
-        })
+      if (!result.ok) throw verificationFailed(source, result)
       return result
     },
     ({ warnings }) => (warnings === undefined ? 'success' : 'degraded'),
   )
+}
+
+/** The notes name the objects that did not come back; a check knows only that a digest differs. */
+function verificationFailed(source: string, proof: VerificationResult) {
+  const { id, failures, notes = [], kept, instance } = proof
+  return failure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${[...notes.slice(0, 20), ...failures].join('; ')}`, {
+    object: id,
+    details: { proof },
+    ...(kept && {
+      next: `look at the restored instance, which still runs at ${quoted(kept)}; then: holdfast discard ${source} ${instance}`,
+    }),
+  })
 }
 
 type Input = ReturnType<typeof parseInput<'verifyRestore'>>

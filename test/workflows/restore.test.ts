@@ -372,3 +372,12 @@ test('a proof that fails fails its run, with the assertions in the message and t
     await until(async () => (await outcomeOf(run)) === 'failed', { timeoutMs: 30_000, what: 'the outcome' })
   })
 })
+
+test('a failed verification names the objects that did not come back, and the instance that it was told to keep', async () => {
+  const red = { ok: false, id: POINT, depth: 'full', failures: ['definitions'], notes: ['missing: extension postgis'] }
+  await stage.play(sourceFakes({ proveRestore: async () => ({ ...red, kept: 'host=/scratch', instance: 'proof-1' }) }), async () => {
+    const end = await endOf((await start('verifyRestore', { keep: true })).result())
+    expect(end.message).toContain('missing: extension postgis')
+    expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ proof-1$/)
+  })
+})
