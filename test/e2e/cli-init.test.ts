@@ -76,6 +76,19 @@ describe('holdfast init', () => {
     )
   })
 
+  it('doctor names a database that was created later and has no source, until it is told to ignore it', async () => {
+    await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
+    const doctor = (code: number) => answer<{ findings: DoctorFinding[] }>(['doctor', '--only', 'servers', '--config', config], code)
+    await cluster.query('create database later')
+    try {
+      expect((await doctor(3)).findings.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])
+      await writeFile(config, (await readFile(config, 'utf8')).replace(/^( +)driver: postgres-logical/m, '$1ignoreDatabases: [later]\n$&'))
+      await doctor(0)
+    } finally {
+      await cluster.query('drop database later')
+    }
+  })
+
   it('takes PGHOST and its like, and backs up "postgres" where something is in it', async () => {
     await cluster.query('create table notes (id int)')
     const env = { PGHOST: '127.0.0.1', PGPORT: String(cluster.port), PGUSER: 'backup', PGPASSWORD: PASSWORD, PGDATABASE: 'orders' }

@@ -8,6 +8,7 @@ import { majorOf, programsFor, versionOf } from '../../drivers/postgres-common/p
 import { serverFindings } from '../../failover/database/server-findings.ts'
 import { connectionOf, programsOfSite, type Site } from '../../failover/database/site.ts'
 import { slotBound } from '../../failover/database/slots.ts'
+import { examineCoverage } from './coverage.ts'
 import type { Findings } from './finding.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { tlsOfPostgres } from './tls.ts'
@@ -38,6 +39,7 @@ export async function examineServers(config: Config, findings: Findings): Promis
       })
     }
   })
+  await examineCoverage(config, findings)
   for (const [name, group] of Object.entries(config.failoverGroups)) {
     for (const site of Object.keys(group.sites)) {
       await findings.guard(`${name}/${site}`, 'connection', async () => examine(await serverOfSite(name, group, site), findings))

@@ -106,7 +106,8 @@ async function contentsOf(client: Client): Promise<{ empty: boolean; unreadable:
   return { empty: rows.length === 0, unreadable: rows.filter(({ readable }) => !readable).map(({ name }) => name) }
 }
 
-async function isEmpty(server: ConnectionWords): Promise<boolean> {
+/** Whether the database "postgres" has nothing to back up. */
+export async function isEmpty(server: ConnectionWords): Promise<boolean> {
   // A role that may not enter it leaves it out for that reason.
   return look(server, 'postgres', contentsOf).then(
     ({ empty }) => empty,

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { assertionName, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
 import type { WithPrograms } from '../postgres-common/programs.ts'
-import type { LogicalSourceConfig } from '../postgres-logical/config.ts'
+import { type LogicalSourceConfig, logicalSource } from '../postgres-logical/config.ts'
 import { postgresSource } from '../postgres-common/config.ts'
 
 const WORD = '[a-z_][a-z0-9_]*'
@@ -42,6 +42,7 @@ export const eventsSource = z.strictObject({
   driver: z.literal('postgres-events'),
   ...postgresSource,
   schedules: schedulesOf('scheduled'),
+  ignoreDatabases: logicalSource.shape.ignoreDatabases,
   verify: verifyWith(
     z.union([
       z.strictObject({ name: assertionName, sql: z.string().describe('query on the restored database that returns true if all is well') }),

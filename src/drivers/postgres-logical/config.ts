@@ -10,6 +10,7 @@ export const logicalSource = z.strictObject({
   schemas: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
   tables: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
   excludeTables: z.array(z.string()).optional().describe('leave these out, as patterns of pg_dump'),
+  ignoreDatabases: z.array(z.string()).optional().describe('other databases of this server that need no backup; doctor names the rest'),
   parts: z
     .array(z.enum(['database', 'globals', 'schema', 'data', 'plain']))
     .default(['database', 'globals'])

@@ -1,0 +1,52 @@
+/** Databases that no source backs up: somebody creates one next to those that have backups, and takes it for safe. */
+import { type Config, isCluster, isPostgres } from '../../config/schema.ts'
+import { resolveSecret } from '../../config/secrets.ts'
+import { type ConnectionWords, parseConnection, withClient } from '../../drivers/postgres-common/connect.ts'
+import { isEmpty } from '../init/look-at-server.ts'
+import type { Findings } from './finding.ts'
+
+interface Seen {
+  source: string
+  words: ConnectionWords
+  /** The same by every address of a server, and on its replicas. */
+  server: string
+  databases: string[]
+  covered: string[]
+}
+
+const DATABASES = `select system_identifier::text as server, current_database()::text as own,
+  array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1) as databases
+  from pg_control_system()`
+
+export async function examineCoverage({ sources, failoverGroups }: Config, findings: Findings): Promise<void> {
+  const seen: Seen[] = []
+  for (const [name, source] of Object.entries(sources)) {
+    // A server that does not answer has its finding already.
+    const isSilent = findings.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
+    if (!isPostgres(source) || isSilent) continue
+    // A failover group has no fixed server, and its physical source covers all databases.
+    if (Object.entries(failoverGroups).some(([group, { source: of }]) => group === source.group || of === name)) continue
+    await findings.guard(name, 'other databases', async () => {
+      const connection = await resolveSecret(source.connection)
+      const { rows } = await withClient(connection, {}, (client) =>
+        client.query<Pick<Seen, 'server' | 'databases'> & { own: string }>(DATABASES),
+      )
+      for (const { server, own, databases } of rows) {
+        const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
+        seen.push({ source: name, words: parseConnection(connection), server, databases, covered })
+      }
+    })
+  }
+  for (const together of Map.groupBy(seen, ({ server }) => server).values()) {
+    const [{ source, words, databases }] = together as [Seen]
+    let left = databases.filter((name) => !together.some(({ covered }) => covered.includes(name)))
+    if (left.includes('postgres') && (await isEmpty(words))) left = left.filter((name) => name !== 'postgres')
+    findings.say(
+      left.length === 0,
+      source,
+      'other databases',
+      left.length === 0 ? 'each database of its server has a source, or is ignored' : `no source backs up ${left.join(', ')}`,
+      `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(left)}`,
+    )
+  }
+}
