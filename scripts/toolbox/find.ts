@@ -1,5 +1,5 @@
 /** Where a program of the toolbox is on this machine. */
-import { accessSync, constants, realpathSync, statSync } from 'node:fs'
+import { accessSync, constants, existsSync, realpathSync, statSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { cacheBin, pinnedBin, POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from './programs.ts'
@@ -15,8 +15,9 @@ export function findProgram(name: string): string {
   })
 }
 
-/** The same, or undefined where it is missing. */
+/** The same, or undefined where it is missing. A name that ends in `.so` is an extension of PostgreSQL. */
 export function lookUp(name: string): string | undefined {
+  if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from
   const folders = [...onPath, from && 'ready' in from ? pinnedBin(from.ready) : cacheBin(), '/usr/sbin', '/sbin']

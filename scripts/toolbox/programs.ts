@@ -47,6 +47,7 @@ const PAIR_DEBIAN = {
 
 /** The same for the engines beside PostgreSQL, and for repositories on other hosts. */
 const ENGINES_DEBIAN = {
+  [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
   'redis-server': ['redis-server'],
   'redis-tools': ['redis-cli', 'redis-check-rdb', 'redis-check-aof'],
   'rocksdb-tools': ['ldb', 'sst_dump', 'db_bench'],

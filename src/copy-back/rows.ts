@@ -80,7 +80,8 @@ interface InsertOptions {
 
 /** Moves sequences that were restarted past the rows that come back, and never back: no other session inserts at that moment. */
 export async function advanceSequences({ restored, live }: Sessions, { table, existing }: MergePlan): Promise<void> {
-  for (const name of table.sequences.filter((one) => existing.sequences.includes(one))) {
+  const sequencesOf = ({ sequences, drawsFrom }: Table) => [...new Set([...sequences, ...drawsFrom])]
+  for (const name of sequencesOf(table).filter((one) => sequencesOf(existing).includes(one))) {
     const [last] = await valuesOf<string | null>(restored, 'select pg_sequence_last_value($1)', name)
     const sequence = `${live.escapeLiteral(name)}::regclass`
     const behind = `from ${name} join pg_sequence on seqrelid = ${sequence}

@@ -20,6 +20,8 @@ export interface Table {
   keys: string[][]
   /** Sequences that its columns own. */
   sequences: string[]
+  /** Sequences that the defaults of its columns draw from. */
+  drawsFrom: string[]
   /** Triggers that fire on INSERT. */
   triggers: string[]
   /** Rules with which PostgreSQL refuses INSERT … ON CONFLICT. */
@@ -89,6 +91,8 @@ const TABLE = `with recursive tree (oid) as (
     array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid
       where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
       order by 1) as sequences,
+    array(select s.seqrelid::regclass::text from pg_attrdef a join pg_depend d on d.classid = 'pg_attrdef'::regclass and d.objid = a.oid
+      join pg_sequence s on s.seqrelid = d.refobjid and d.refclassid = 'pg_class'::regclass where a.adrelid = c.oid) as "drawsFrom",
     array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
       where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
     array(select quote_ident(w.rulename) from pg_rewrite w

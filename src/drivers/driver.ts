@@ -199,7 +199,7 @@ export interface LiveRestore {
     manifest: Manifest,
     source: ArtifactSource,
     place?: { dir: string; choice: RestoreChoice },
-  ): Promise<{ database: string; oid?: string; bytes: number }>
+  ): Promise<{ database: string; oid?: string; bytes: number; warnings?: string[] }>
   /**
    * Puts it in the place of the live one. Safe to repeat: a swap that happened is found again. With the oid that
    * restoreAside gave, nothing else is swapped in: a straggler may have made it again, half full.

@@ -22,13 +22,18 @@ describe('what comes back of a good dump', () => {
        create or replace function most() returns int language sql immutable as 'select 5'`,
       'lived',
     )
-    const { assertions, rows, warnings } = await roundTrip(
-      driverOf({}, cluster.connection('lived')),
+    const driver = driverOf({}, cluster.connection('lived'))
+    const { assertions, rows, warnings, manifest } = await roundTrip(
+      driver,
       `select (select p from names) as name, (select count(*)::int from small) as small`,
     )
     expect(rows).toEqual([{ name: 'Zoe', small: 2 }])
     expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
     expect(failures(assertions).map(({ name }) => name)).toEqual(['definitions'])
+
+    const live = driver.live as LiveRestore
+    const { oid } = await live.restoreAside(contextFor(), manifest, source())
+    expect((await live.swap(manifest, await live.fingerprint(), oid)).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
   })
 
   it('is all but what needs a library that is not there; that is named, and nothing live is replaced', async () => {

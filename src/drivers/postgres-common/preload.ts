@@ -7,9 +7,14 @@ const HARMLESS = ['pg_stat_statements', 'pgaudit']
 /** In the data directory, for every start of the instance. */
 const FILE = 'holdfast.preload'
 
-/** Chooses those of the extensions that were recorded with the contents, as far as they are installed here. */
-export async function choosePreload(dataDir: string, binDir: string, versions: Readonly<Record<string, string>>): Promise<void> {
-  const wanted = HARMLESS.filter((name) => versions[`extension ${name}`] !== undefined)
+/** Chooses those of the extensions that were recorded with the contents, as far as they are installed here. The caller keeps `more` from acting. */
+export async function choosePreload(
+  dataDir: string,
+  binDir: string,
+  versions: Readonly<Record<string, string>>,
+  more: readonly string[] = [],
+): Promise<void> {
+  const wanted = [...HARMLESS, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
   const installed = wanted.length > 0 ? await librariesBeside(binDir) : []
   await writeFile(join(dataDir, FILE), wanted.filter((name) => installed.includes(`${name}.so`)).join())
 }

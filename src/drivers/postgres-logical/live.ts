@@ -14,9 +14,11 @@ import { type Client, describeConnection, withClient, withDatabase } from '../po
 import { within63 } from '../postgres-common/sql.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
+import { cronLeftOut, hasCron, isOfCron } from './pg-cron.ts'
 import { piecesOf } from './pieces.ts'
 import { type ReadySource, readyToLoad } from './programs.ts'
 import { copyProperties, copyTablespace, dropDatabase } from './properties.ts'
+import { MISSING, NOT_VALID } from './second-pass.ts'
 import { requireServerSpace } from './server-space.ts'
 import { dropSlots, logicalSlots, stoppedSubscriptions } from './slots.ts'
 import { swapNames } from './swap.ts'
@@ -106,7 +108,7 @@ async function restoreAside(
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-): Promise<{ database: string; oid: string; bytes: number }> {
+): Promise<{ database: string; oid: string; bytes: number; warnings?: string[] }> {
   const { name, maintenance } = await liveDatabase(connection)
   const database = asideName(name, manifest)
   const server = withDatabase(connection, maintenance)
@@ -120,7 +122,16 @@ async function restoreAside(
   const done = markAsUsed(dir)
   try {
     await withClient(server, {}, (client) => dropDatabase(client, database))
-    const load = { config: ready, manifest, source, connection: server, database, dir, jobs: config.jobs }
+    const load = {
+      config: ready,
+      manifest,
+      source,
+      connection: server,
+      database,
+      dir,
+      jobs: config.jobs,
+      ...(hasCron(manifest) && { leaveOut: isOfCron }),
+    }
     const roles = await loadRoles(load, context, { keepExisting: true })
     const onMade = async () => {
       made = await oidOf(server, database)
@@ -131,9 +142,11 @@ async function restoreAside(
     await requireEqual(ready, context, manifest, { connection: withDatabase(connection, database), database, lacking })
     await finish(withDatabase(connection, database))
     if (made === undefined || made !== (await oidOf(server, database))) throw madeAgain(database)
+    const warnings = [...roles, ...(hasCron(manifest) ? [cronLeftOut(manifest)] : [])]
     return {
       database,
       oid: made,
+      ...(warnings.length > 0 && { warnings }),
       bytes: await withClient(server, {}, async (client) =>
         Number((await client.query<{ bytes: string }>('select pg_database_size($1)::text as bytes', [database])).rows[0]?.bytes),
       ),
@@ -165,7 +178,11 @@ async function requireEqual(
   { connection, database, lacking }: { connection: string; database: string; lacking: readonly string[] },
 ): Promise<void> {
   const assertions = await contentAssertions(config, context, manifest, { kind: 'live', dir: '', connection, database }, 'full')
-  const red = assertions.filter(({ ok }) => !ok)
+  // Definitions have one digest for all. It may differ where the server took each of them, but for what the result will name.
+  const isComplete = !lacking.some((warning) => MISSING.test(warning))
+  const mayDiffer = isComplete && (hasCron(manifest) || lacking.some((warning) => NOT_VALID.test(warning)))
+  const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
+  const red = assertions.filter(({ ok, name }) => !ok && !isExpected(name))
   if (red.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',

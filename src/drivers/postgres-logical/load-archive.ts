@@ -29,6 +29,8 @@ export interface ArchiveLoad {
   quarantined?: boolean
   /** Only their rows, by names as `schema.table`; all definitions come back nevertheless. */
   tables?: readonly string[] | undefined
+  /** Entries that are not restored. */
+  leaveOut?: (entry: Entry) => boolean
 }
 
 export interface LocalArchive extends Archive {
@@ -50,8 +52,9 @@ const NO_TRIGGERS = { session_replication_role: 'replica' }
 
 /** One run of pg_restore, and a second try of what it was refused. Gives a warning for each object that is not as it was. */
 export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
-  const { config, connection, database, dir, jobs, quarantined } = load
-  const { sections = [], entries, creates, unchecked } = pass
+  const { config, connection, database, dir, jobs, quarantined, leaveOut } = load
+  const { sections = [], creates, unchecked } = pass
+  const entries = leaveOut ? (pass.entries ?? archive.entries).filter((entry) => !leaveOut(entry)) : pass.entries
   const command = (args: string[], settings: Record<string, string>): Command => ({
     program: join(config.binDir, 'pg_restore'),
     args: ['--no-password', ...args, archive.path],

@@ -13,6 +13,7 @@ import { destroyInstance, makeFolder, makeScratchFolder, postgresUser, startInst
 import { choosePreload } from '../postgres-common/preload.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
+import { allowCron, hasCron } from './pg-cron.ts'
 import type { ReadySource } from './programs.ts'
 import { shareOf } from './rows-of.ts'
 
@@ -111,7 +112,8 @@ async function startScratch(
     },
     { signal: context.signal },
   )
-  await choosePreload(join(dir, 'data'), config.binDir, manifest.versions)
+  if (hasCron(manifest)) await allowCron(join(dir, 'data'), name)
+  await choosePreload(join(dir, 'data'), config.binDir, manifest.versions, ['pg_cron'])
   await startAgain(config, dir, context.signal)
   const connection = formatConnection({ ...words(dir, manifest), dbname: 'template1' })
   if (name === 'postgres') await withClient(connection, {}, (client) => client.query('drop database postgres'))

@@ -18,17 +18,19 @@ export function tablesCalled(
   { source, id }: Pick<Manifest, 'source' | 'id'>,
 ): Set<string> {
   const tables = entries.filter(({ kind }) => kind === 'TABLE')
+  // Of a table of an extension a dump has the rows only.
+  const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
   const found = new Set<string>()
   for (const name of names) {
     const [, schema, table] = (NAME.exec(name) ?? []).map((part) => part && bare(part))
-    const called = tables.filter((one) => one.name === table && one.schema === (schema ?? one.schema))
+    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(sqlNameOf))]
     const [one] = called
     if (!one || called.length > 1)
       throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
         object: name,
         next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
       })
-    found.add(sqlNameOf(one))
+    found.add(one)
   }
   const byId = new Map(tables.map((table) => [table.id, sqlNameOf(table)]))
   const links = entries

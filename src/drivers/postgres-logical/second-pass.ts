@@ -50,6 +50,7 @@ export async function makeAgain(place: Place, archive: Archive, refused: readonl
 
 /** Of warnings: nothing is missing. */
 export const NOT_VALID = / is NOT VALID, because rows /
+export const MISSING = /^(?:also )?missing/
 export const MISSING_ROWS = /^(?:also )?missing.*[:,] rows of /
 const BROKEN = /violates (?:foreign key|check) constraint|is violated by some row/
 /** Trying an index over a large table once more would only take time. */

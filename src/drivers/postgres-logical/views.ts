@@ -80,7 +80,7 @@ export async function unfilled(client: Client): Promise<string[]> {
 export async function lackingIn(client: Client): Promise<string[]> {
   const { rows } = await client.query<{ what: string }>(
     `select pg_catalog.format('%I of %s is NOT VALID: rows break it', conname, conrelid::pg_catalog.regclass) as what
-     from pg_catalog.pg_constraint where contype = 'f' and not convalidated order by 1`,
+     from pg_catalog.pg_constraint where contype in ('f', 'c') and conrelid <> 0 and not convalidated order by 1`,
   )
   return [
     ...(await unfilled(client)).map((name) => `${name} is empty. To fill it: refresh materialized view ${name}`),

@@ -1,0 +1,51 @@
+/** A database with pg_cron, which a server takes only with its library preloaded, and only in one database. */
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { lookUp } from '../../scripts/toolbox/find.ts'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { copyTablesBack } from '../../src/copy-back/copy-back.ts'
+import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
+import { closeLogicalCases, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+
+describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debian package)', () => {
+  let server: Cluster
+  const driver = () => driverOf({}, server.connection('jobs'))
+  const ask = (sql: string) => server.query(sql, 'jobs')
+  beforeAll(async () => {
+    await openLogicalCases()
+    server = await createCluster({ dbname: 'jobs', settings: { shared_preload_libraries: 'pg_cron', 'cron.database_name': 'jobs' } })
+    await ask(`create extension pg_cron; create table kept as select 7 as n; select cron.schedule('0 0 29 2 *', 'select 1');
+      create role app; grant usage on schema cron to app`)
+  })
+  afterAll(async () => {
+    await server?.destroy()
+    await closeLogicalCases()
+  })
+
+  it('is verified with its jobs, and the copy has no scheduler that would run them', async () => {
+    const sql = `select command, (select count(*)::int from pg_stat_activity where backend_type ~ 'cron') as schedulers from cron.job`
+    await expect.poll(() => ask(sql)).toEqual([{ command: 'select 1', schedulers: 1 }])
+    const { assertions, warnings, rows } = await roundTrip(driver(), sql)
+    expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ command: 'select 1', schedulers: 0 }]])
+  })
+
+  it('is restored in place without the extension; the warning says so, and its steps bring the jobs back', async () => {
+    const manifest = await takePoint(driver(), repository, nextRequest())
+    await ask('delete from kept')
+    const live = driver().live as LiveRestore
+    const { warnings, oid } = await live.restoreAside(contextFor(), manifest, source())
+    await live.swap(manifest, await live.fingerprint(), oid)
+    expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])
+
+    await ask('create extension pg_cron')
+    const [dir, tables] = [join(root, 'jobs'), ['cron.job']]
+    const { target } = await driver().restore(contextFor(), manifest, source(), { dir, choice: { tables } })
+    await copyTablesBack({
+      ...{ restored: target.connection, live: async () => server.connection('jobs'), tables, suffix: '', triggers: true },
+      ...{ signal: contextFor().signal, receipt: join(dir, 'receipt'), beforeCommit: async () => {} },
+    }).finally(() => driver().destroy({ dir }))
+    await ask(`select cron.schedule('0 0 29 2 *', 'select 2')`)
+    expect(await ask('select command from cron.job order by jobid')).toEqual([{ command: 'select 1' }, { command: 'select 2' }])
+  })
+})
