@@ -11,17 +11,22 @@ import { startChain } from '../process/chain.ts'
 import type { Plan } from './plan.ts'
 import { grantsOf, policiesOf, schemaOf } from './rights.ts'
 import { type Sessions, valuesOf } from './sessions.ts'
-import type { Table } from './tables.ts'
+import { findTable, type Table } from './tables.ts'
 
 export interface Definitions {
   /** Tables and sequences that `beforeRows` creates. */
   relations: string[]
+  /** Where the schema is gone, too. */
+  schema: string[]
   beforeRows: string[]
   afterRows: string[]
   grants: string[]
   /** They lock the table that a partition belongs to, so they come last. */
   attach: string[]
+  warnings: string[]
 }
+
+const NONE: Definitions = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
 
 export interface Dumper {
   /** The connection of a superuser. */
@@ -36,31 +41,57 @@ const UNRELATED = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTI
 
 /** All but foreign keys: see foreign-keys.ts. */
 export async function definitionsFor(sessions: Sessions, plan: Plan, dumper: Dumper): Promise<Definitions> {
-  if (plan.way === 'merge') return { relations: [], beforeRows: [], afterRows: [], grants: [], attach: [] }
+  if (plan.way === 'merge') return NONE
   const { restored, live } = sessions
   const { table, target } = plan
   const [hasSchema] = await valuesOf<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
   const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await schemaOf(restored, table.schema)
-  if (plan.way === 'recreate') return recreation(sessions, table, schema, await entriesOf(table, dumper))
-  const columns = table.columns.map(({ name, type }) => `${name} ${type}`).join(', ')
-  return {
-    relations: [target],
-    beforeRows: [...schema, `create table ${target} (${columns})`, `alter table ${target} owner to ${identifier(table.bareOwner)}`],
-    afterRows: await policiesOf(restored, table, target),
-    grants: await grantsOf(restored, table.name, target),
-    attach: [],
-  }
+  const own = plan.way === 'recreate' ? await recreation(sessions, table, await entriesOf(table, dumper)) : await newTable(sessions, plan)
+  return { ...NONE, schema, ...own }
 }
 
-async function recreation({ restored }: Sessions, table: Table, schema: string[], entries: readonly Entry[]): Promise<Definitions> {
-  const isAttach = ({ kind, name }: Entry) => kind === 'INDEX ATTACH' || (kind === 'TABLE ATTACH' && name === table.bareName)
-  const stages = Object.groupBy(entries, (entry) => (isAttach(entry) ? 'attach' : BEFORE_ROWS.has(entry.kind) ? 'before' : 'after'))
+async function newTable(
+  { restored, live }: Sessions,
+  { table, target, why }: Extract<Plan, { way: 'new table' }>,
+): Promise<Partial<Definitions>> {
+  const { name, columns, tree, isPartitioned, access, bareOwner } = table
+  const warnings = why ? [`the rows of ${name} are in ${target} only, because ${why}`] : []
+  if (tree.length > 1 && !isPartitioned)
+    warnings.push(
+      `${target} lacks any columns that these tables add to ${name}; restore them by their own names: ${tree.slice(1).join(', ')}`,
+    )
+  const beforeRows = [`create table ${target} (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`]
+  const created = { relations: [target], beforeRows, warnings }
+  if (((await findTable(live, name))?.access ?? access) === access)
+    return { ...created, afterRows: await policiesOf(restored, table, target), grants: await grantsOf(restored, name, target) }
+  warnings.push(`only its owner may use ${target}, because the rights or policies of ${name} have changed since the backup`)
+  return { ...created, grants: [`grant all on ${target} to ${identifier(bareOwner)}`] }
+}
+
+async function recreation({ restored }: Sessions, table: Table, entries: readonly Entry[]): Promise<Partial<Definitions>> {
+  const indexes = await valuesOf(
+    restored,
+    'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
+    table.tree,
+  )
+  const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
+    if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
+    // Attaching a partition attaches its indexes to those that its table has today.
+    if (kind === 'INDEX ATTACH' && !indexes.some((index) => sql.startsWith(`ALTER INDEX ${index} `))) return 'never'
+    return BEFORE_ROWS.has(kind) ? 'before' : 'after'
+  })
+  // pg_dump --table leaves them out.
+  const statistics = await valuesOf(
+    restored,
+    'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
+    table.tree,
+  )
   const sqlOf = (stage: Entry[] = []) => stage.map(({ sql }) => sql)
   const owners = entries
-    .filter(({ kind }) => kind === 'TABLE')
+    .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
     .map((one) => `alter table ${sqlNameOf(one)} owner to ${identifier(one.owner)}`)
   const relations = [...table.tree, ...table.sequences]
-  const grants: string[] = []
+  const grants = [...owners]
   for (const name of relations) grants.push(...(await grantsOf(restored, name)))
   const positions: string[] = []
   for (const name of table.sequences)
@@ -69,8 +100,8 @@ async function recreation({ restored }: Sessions, table: Table, schema: string[]
     )
   return {
     relations,
-    beforeRows: [...schema, ...sqlOf(stages.before), ...owners, ...positions],
-    afterRows: sqlOf(stages.after),
+    beforeRows: [...sqlOf(stages.before), ...positions],
+    afterRows: [...sqlOf(stages.after), ...statistics],
     grants,
     attach: sqlOf(stages.attach),
   }
@@ -83,7 +114,9 @@ async function entriesOf({ tree }: Table, { restored, binDir, signal }: Dumper):
   const env = programEnvironment(restored, { role: 'none' })
   const head = readHead(blankServerNotes)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
-  const leftOut = new Set(head.entries.filter(({ kind }) => UNRELATED.test(kind) || kind === 'FK CONSTRAINT').map(({ id }) => id))
+  const leftOut = new Set(
+    head.entries.filter(({ kind }) => UNRELATED.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
+  )
   // And their comments.
   return head.entries.filter(({ id, needs }) => ![id, ...needs].some((one) => leftOut.has(one)))
 }

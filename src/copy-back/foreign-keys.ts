@@ -31,7 +31,7 @@ export async function addForeignKeys({ restored, live }: Sessions, { tree }: Tab
         await live.query(`set local statement_timeout = '${LONGEST_WAIT}'; ${add}${isPartitioned ? '' : ' not valid'};
           comment on constraint ${name} on ${table} is ${comment}`)
       isAdded = true
-      await live.query(validate)
+      if (!definition.endsWith(' NOT ENFORCED')) await live.query(validate)
     } catch (error) {
       const [state, sql] = isAdded ? ['NOT VALID', validate] : ['missing', add]
       warnings.push(`the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}. To try again: ${sql};`)

@@ -36,8 +36,13 @@ export async function planFor(live: Client, table: Table, { into, suffix }: Nami
 function obstacleTo({ columns }: Table, existing: Table): string | undefined {
   if (existing.rules.length > 0) return `the live table has rules (${existing.rules.join(', ')})`
   const gone = columns.filter(({ name }) => !existing.columns.some((column) => column.name === name))
-  return gone.length > 0 ? `the live table no longer has the column ${gone.map(({ name }) => name).join(', ')}` : undefined
+  if (gone.length > 0) return `the live table no longer has the column ${gone.map(({ name }) => name).join(', ')}`
+  const other = columns.find(({ name, type }) => existing.columns.some((now) => now.name === name && family(now.type) !== family(type)))
+  return other && `the column ${other.name} has another type now`
 }
+
+/** Within a family a value stays the same or is refused. Between others it may be rounded, or moved to another time zone. */
+const family = (type: string): string => type.replace(/^(?:smallint|bigint)$/, 'integer').replace(/^character varying(?:\(\d+\))?/, 'text')
 
 async function typedName(live: Client, { schema }: Table, into: string): Promise<string> {
   const parts = await valuesOf(live, 'select quote_ident(unnest(parse_ident($1))::name)', into)

@@ -1,9 +1,9 @@
 /** What a copy-back would change, in sentences. The live database is only read. */
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
-import type { Client } from '../drivers/postgres-common/connect.ts'
 import { compareRows, type Plan, planFor, requireOwner } from './plan.ts'
-import { asSuperuser, type Sessions, valuesOf, withLive, withRestored } from './sessions.ts'
+import { refuseReusedKeys } from './sequences.ts'
+import { asSuperuser, countOf, type Sessions, withLive, withRestored } from './sessions.ts'
 import { findTable, type Table, userTables } from './tables.ts'
 
 export interface Databases {
@@ -28,18 +28,16 @@ export async function previewTables(given: Databases, names: readonly string[]):
     const tables: TablePreview[] = []
     const unknown: string[] = []
     if (names.length === 0)
-      for (const name of await userTables(restored)) tables.push({ name, rows: await count(restored, name), changes: [] })
+      for (const name of await userTables(restored)) tables.push({ name, rows: await countOf(restored, name), changes: [] })
     for (const typed of names) {
       const table = await findTable(restored, typed)
       if (!table) unknown.push(typed)
       else if (!tables.some(({ name }) => name === table.name))
-        tables.push({ name: table.name, rows: await count(restored, table.name), changes: await changesOf(databases, table) })
+        tables.push({ name: table.name, rows: await countOf(restored, table.name), changes: await changesOf(databases, table) })
     }
     return { tables, unknown }
   })
 }
-
-const count = async (client: Client, from: string): Promise<number> => Number(await valuesOf(client, `select count(*) from ${from}`))
 
 /** A restore has to succeed while the live database is down. */
 async function changesOf({ signal, suffix, ...connections }: Databases, table: Table): Promise<string[]> {
@@ -52,7 +50,7 @@ async function changesOf({ signal, suffix, ...connections }: Databases, table: T
     })
   } catch (error) {
     if (signal.aborted) throw error
-    const isRefusal = changes.length > 0 && error instanceof HoldfastError
+    const isRefusal = error instanceof HoldfastError && error.code === 'SOURCE_UNFIT'
     changes.push(isRefusal ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`)
   }
   return changes
@@ -68,7 +66,8 @@ async function describe(sessions: Sessions, plan: Plan): Promise<string[]> {
     ]
   }
   const rows = await compareRows(sessions, plan)
-  const [missing, changed] = [await count(sessions.restored, rows.missing), await count(sessions.restored, rows.changed)]
+  await refuseReusedKeys(sessions, plan, rows.changed)
+  const [missing, changed] = [await countOf(sessions.restored, rows.missing), await countOf(sessions.restored, rows.changed)]
   const { triggers } = plan.existing
   return [
     `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, by the key (${plan.key.join(', ')})`,

@@ -1,4 +1,5 @@
 /** The two sessions of a copy-back: one on the restored instance, one on the live database. Rows travel between them as text. */
+import { randomBytes } from 'node:crypto'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
 import { type Client, formatConnection, parseConnection, withClient } from '../drivers/postgres-common/connect.ts'
@@ -53,3 +54,9 @@ export const asText = (columns: readonly string[]): string => `textin(record_out
 export async function valuesOf<T = string>(client: Client, text: string, ...values: unknown[]): Promise<T[]> {
   return (await client.query<[T]>({ text, values, rowMode: 'array' })).rows.map(([value]) => value)
 }
+
+export const countOf = async (client: Client, from: string): Promise<number> =>
+  Number(await valuesOf(client, `select count(*) from ${from}`))
+
+/** For a temporary object. */
+export const uniqueName = (): string => `holdfast_${randomBytes(6).toString('hex')}`

@@ -13,6 +13,12 @@ export interface Table {
   isPartitioned: boolean
   /** Row-level security applies to its owner, too. */
   forcesPolicies: boolean
+  /** Some of its triggers on INSERT fire also while a session has triggers switched off. */
+  hasReplicaTriggers: boolean
+  /** Attaching it as a partition locks a default partition, or the tables that it refers to. */
+  attachBlocksOthers: boolean
+  /** Its rights and policies as one text, to tell whether they have changed. */
+  access: string
   /** The table first, then its partitions or the tables that inherit from it. */
   tree: string[]
   columns: Column[]
@@ -83,6 +89,13 @@ const TABLE = `with recursive tree (oid) as (
   )
   select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
     pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
+    exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & 4 <> 0) as "hasReplicaTriggers",
+    exists (select from pg_inherits h join pg_partitioned_table p on p.partrelid = h.inhparent where h.inhrelid = c.oid and (p.partdefid <> 0
+      or exists (select from pg_constraint k where k.contype = 'f' and p.partrelid in (k.conrelid, k.confrelid)))) as "attachBlocksOthers",
+    array(select unnest(coalesce(c.relacl, acldefault('r', c.relowner)))::text collate "C" union select c.relrowsecurity::text
+      union select concat(attname, unnest(attacl)) from pg_attribute where attrelid = c.oid and not attisdropped
+      union select concat(permissive, roles, cmd, qual, with_check) from pg_policies where format('%I.%I', schemaname, tablename) = c.oid::regclass::text
+      order by 1)::text as access,
     array(select oid::regclass::text from tree) as tree,
     array(select json_build_object('name', quote_ident(a.attname), 'isGenerated', a.attgenerated <> '', 'type', format_type(a.atttypid, a.atttypmod)
         || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)

@@ -28,6 +28,23 @@ describe('rights', () => {
     },
   )
 
+  it('that were revoked since do not return with a new table', async () => {
+    await mistake(`${T}; grant select on t to reader`, 'revoke select on t from reader')
+    expect((await copyBack('t', { into: 'before' })).warnings).toEqual([expect.stringContaining('only its owner')])
+    expect(await values(`select has_table_privilege('reader', 'before', 'select')`)).toEqual(['false'])
+  })
+
+  it("of functions in a definition are the owner's, who keeps no right on the schema", async () => {
+    const f = (body: string) =>
+      `create or replace function f(int) returns int language plpgsql immutable as $$ begin ${body} return 1; end $$`
+    await mistake(
+      `${T}; ${f('')}; alter table t add g int generated always as (id + f(1)) stored`,
+      `drop table t; ${f("assert current_user = 'app';")}`,
+    )
+    await copyBack('t')
+    expect(await values(`select sum(g), has_schema_privilege('app', 'public', 'create') from t`)).toEqual(['5 false'])
+  })
+
   it('keep no row out, also where policies apply to the owner', async () => {
     await mistake(GUARDED, 'delete from t')
     await copyBack('t')
@@ -39,11 +56,15 @@ describe('rights', () => {
       `${T}; create table seen (who name); grant insert on seen to app;
        create function note() returns trigger language plpgsql as $$ begin insert into seen values (current_user); return new; end $$;
        create trigger early before insert on t for each row execute function note();
-       create constraint trigger late after insert on t initially deferred for each row execute function note()`,
+       create constraint trigger late after insert on t initially deferred for each row execute function note();
+       create table u (); grant insert on u to app;
+       create function defer() returns trigger language plpgsql as $$ begin set constraints all deferred; insert into u default values; return new; end $$;
+       create constraint trigger again after insert on t initially deferred for each row execute function defer();
+       create constraint trigger last after insert on u initially deferred for each row execute function note()`,
       'delete from t where id = 1',
     )
     await copyBack('t')
-    expect(await values('select who from seen')).toEqual(['app', 'app'])
+    expect(await values('select who from seen')).toEqual(['app', 'app', 'app'])
   })
 
   it.each(['drop table t', 'truncate t restart identity'])(

@@ -48,4 +48,10 @@ describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debia
     await ask(`select cron.schedule('0 0 29 2 *', 'select 2')`)
     expect(await ask('select command from cron.job order by jobid')).toEqual([{ command: 'select 1' }, { command: 'select 2' }])
   })
+
+  it('is not restored in place if that would lose a table that somebody keeps in the schema cron', async () => {
+    await ask('create table cron.mine as select 1 as n')
+    const restoring = driver().live?.restoreAside(contextFor(), await takePoint(driver(), repository, nextRequest()), source())
+    await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('cron.mine') })
+  })
 })

@@ -2,6 +2,7 @@
 import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
+import type { Entry } from './archive-head.ts'
 
 export const hasCron = ({ versions }: Manifest): boolean => versions['extension pg_cron'] !== undefined
 
@@ -11,9 +12,10 @@ export async function allowCron(dataDir: string, database: string): Promise<void
   await appendFile(join(dataDir, 'postgresql.auto.conf'), `cron.database_name = '${name}'\nmax_worker_processes = 0\n`)
 }
 
-/** Whether an entry of a dump belongs to the extension. */
-export const isOfCron = ({ schema, name }: { schema: string; name: string }): boolean =>
-  schema === 'cron' || ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
+/** Whether an entry of a dump belongs to the extension. What people have put into its schema does not. */
+export const isOfCron = ({ kind, schema, name }: Entry): boolean =>
+  schema === 'cron' ? kind === 'ACL' || OWN.test(name) : ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
+const OWN = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
 
 /** A restore in place fills the database under another name, where the server refuses the extension. */
 export const cronLeftOut = ({ source, id }: Manifest): string =>

@@ -1,0 +1,84 @@
+/** The one transaction of a copy-back. Everything that it needs from the restored instance was read before it begins. */
+import type { CopyBackResult } from '../contract/results.ts'
+import { messageOf } from '../core/errors.ts'
+import { plural } from '../core/readable.ts'
+import type { Client } from '../drivers/postgres-common/connect.ts'
+import { fireDeferred, lendSchemas, runAsOwner } from './as-owner.ts'
+import type { Definitions } from './definitions.ts'
+import { ownerOf, type Plan } from './plan.ts'
+import { revokeAll } from './rights.ts'
+import type { StagedRows } from './rows.ts'
+import { LONGEST_WAIT } from './sessions.ts'
+
+export type Copied = Pick<CopyBackResult, 'tables' | 'warnings'>
+
+export interface Prepared extends Definitions {
+  plan: Plan
+  rows: StagedRows[]
+}
+
+interface Writing {
+  isSuperuser: boolean
+  triggers: boolean
+  /** May throw: nothing is committed then. */
+  beforeCommit(copied: Copied): Promise<void>
+}
+
+export const INTO = 'To get all rows in a new table, add --into NAME'
+
+export async function writeTables(live: Client, all: readonly Prepared[], writing: Writing): Promise<Copied> {
+  await live.query('begin')
+  const revokes: string[] = []
+  for (const { plan, schema, relations, beforeRows } of all) {
+    for (const sql of schema) await live.query(sql)
+    const rights = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
+    if (writing.isSuperuser) revokes.push(...(await lendSchemas(live, ownerOf(plan), [plan.target, ...relations], rights)))
+    await runAsOwner(live, ownerOf(plan), beforeRows)
+  }
+  const copied = await insertRows(live, all, writing)
+  for (const one of all) {
+    await runAsOwner(live, ownerOf(one.plan), one.afterRows)
+    copied.warnings.push(...one.warnings, ...(await grant(live, one)))
+  }
+  await writing.beforeCommit(copied)
+  for (const { plan, attach } of all) {
+    if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LONGEST_WAIT}'`)
+    await runAsOwner(live, ownerOf(plan), attach)
+  }
+  await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
+  return copied
+}
+
+async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser, triggers }: Writing): Promise<Copied> {
+  const copied: Copied = { tables: [], warnings: [] }
+  const owners = all.map(({ plan }) => ownerOf(plan))
+  for (const [at, { plan, rows }] of all.entries()) {
+    const { table, target, way } = plan
+    const owner = ownerOf(plan)
+    const options = {
+      wakeTriggers: isSuperuser && triggers,
+      bypassPolicies: isSuperuser && way === 'merge' && plan.existing.forcesPolicies,
+    }
+    let inserted = 0
+    for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
+    // As late as possible: deferred foreign keys may form a cycle.
+    if (owners[at + 1] !== owner) await fireDeferred(live, owner, options)
+    const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
+    const why = 'a live row has the same unique value, or a trigger left it out'
+    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${why}. ${INTO}`)
+    copied.tables.push({ name: table.name, target, way, rows: inserted })
+  }
+  return copied
+}
+
+/** Gives warnings: a role that was dropped since keeps no table away. */
+async function grant(live: Client, { relations, grants }: Prepared): Promise<string[]> {
+  for (const name of relations) await revokeAll(live, name)
+  const warnings: string[] = []
+  for (const sql of grants)
+    await live.query(`savepoint attempt; ${sql}; release attempt`).catch(async (error: unknown) => {
+      await live.query('rollback to attempt')
+      warnings.push(`cannot ${sql}: ${messageOf(error)}`)
+    })
+  return warnings
+}
