@@ -5,9 +5,12 @@ import type { Session } from '../quickstart/session.ts'
 
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
-/** More than an upload keeps in memory, and nothing that compression makes smaller. */
-const BALLAST = `create table ballast as
-  select n, (select string_agg(sha512((n * 1000 + m)::text::bytea), '') from generate_series(1, 1000) m) as noise from generate_series(1, 800) n`
+/** More tables with objects of their own than a worker takes from pg_dump ahead of their upload, and nothing that compresses. */
+const BALLAST = Array.from(
+  { length: 12 },
+  (_, table) => `create table ballast_${table} as
+    select n, (select string_agg(sha512((n * 1000 + m)::text::bytea), '') from generate_series(1, 1000) m) as noise from generate_series(1, 66) n`,
+).join('; ')
 
 /** Adds the sources, as dumps on the host of the primary, and a repository that takes little at a time. */
 export function addSlowSources({ repositories, sources }: Configuration): void {
