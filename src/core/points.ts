@@ -46,8 +46,21 @@ export function warningsOf(point: PointSummary, points: readonly PointSummary[])
 export function objectionTo({ proof, good, parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   if (proof?.ok === false) return `its verification (${proof.depth}) FAILED`
   if (good) return undefined
-  const bad = points.find((point) => parents.includes(point.id) && objectionTo(point, points) !== undefined)
+  const bad = findFailed(parents, points)
   return bad && `it needs ${bad.id}, whose verification FAILED`
+}
+
+/** Among these and what they need. Each is visited once: an incremental backup may name all before it, which doubles the paths. */
+function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
+  if (ids.length === 0 || !points.some(({ proof }) => proof?.ok === false)) return undefined
+  const byId = new Map(points.map((point) => [point.id, point]))
+  const needed = new Set(ids)
+  for (const id of needed) {
+    const point = byId.get(id)
+    if (point?.proof?.ok === false) return point
+    if (point && !point.good) for (const parent of point.parents) needed.add(parent)
+  }
+  return undefined
 }
 
 /**

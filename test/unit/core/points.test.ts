@@ -57,3 +57,19 @@ it('a new point shares objects with the newest, unless a verification has failed
   expect(baseToShare([point(2, 'manual'), failed(3), sharing, point(5, 'manual')])?.id).toBe('5 manual')
   expect(baseToShare([])).toBeUndefined()
 })
+
+it('a long chain of unverified incremental backups is judged without following every path through it', () => {
+  let looks = 0
+  const ids = Array.from({ length: 16 }, (_, index) => String(index + 10))
+  const chain = ids.map((id, index) => ({
+    ...point(1, 'incremental'),
+    id,
+    get parents() {
+      looks += 1
+      return ids.slice(0, index)
+    },
+  }))
+  const failed = { ...point(1, 'full'), proof: { depth: 'full', at: '', ok: false } } as PointSummary
+  expect(soundestOf([failed, ...chain])).toEqual({ id: '25', warnings: [] })
+  expect(looks).toBeLessThan(ids.length ** 2)
+})
