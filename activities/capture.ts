@@ -1,12 +1,11 @@
 /** Capture and upload of one point, by whichever driver; and what a try takes back that nobody waits for any more. */
 import { Context } from '@temporalio/activity'
+import { chooseBase } from '../src/catalog/base.ts'
 import { reservationKey } from '../src/catalog/keys.ts'
 import { type Staged, stage } from '../src/catalog/staged.ts'
 import { recipientsOf } from '../src/config/recipients.ts'
 import type { SourceConfig } from '../src/config/schema.ts'
 import type { PointKind } from '../src/core/ids.ts'
-import { baseToShare, newestFirst } from '../src/core/points.ts'
-import type { Manifest } from '../src/core/records.ts'
 import type { ArtifactSink, Snapshot } from '../src/drivers/driver.ts'
 import { isStaged } from '../src/drivers/registry.ts'
 import { createSink } from '../src/pipeline/capture.ts'
@@ -34,19 +33,6 @@ export function createCapture(services: Services) {
     const shares = (other: SourceConfig) => 'stanza' in one && 'stanza' in other && other.stanza === one.stanza
     const sharing = Object.keys(config.sources).filter((other) => shares(sourceOf(config, other)))
     return (await Promise.all(sharing.map(labelsOf))).flat()
-  }
-
-  /**
-   * What a point builds on: the newest whose proof has not failed. Where nobody asked for that, nothing may be wrong with what it
-   * shares, and it has to be readable for the same keys as a new one.
-   */
-  const baseOf = async (source: string, unasked: boolean): Promise<Manifest | undefined> => {
-    const { catalog } = await open(source)
-    const points = await catalog.listPoints(source)
-    const newest = unasked ? baseToShare(points) : points.filter(({ proof }) => proof?.ok !== false).sort(newestFirst)[0]
-    const base = newest && (await catalog.findManifest(source, newest.id))
-    const sameReaders = base?.encryption.recipients.toSorted().join() === recipientsOf(config.encryption).toSorted().join()
-    return unasked && !sameReaders ? undefined : base
   }
 
   /** After the last write of a try: where its run has given the point up meanwhile, nobody else would remove it. */
@@ -104,7 +90,8 @@ export function createCapture(services: Services) {
       const { attempt } = context
       return stageWith(context, { source, id }, async (sink) => {
         const { sharesObjects, incremental } = driver.capabilities
-        const base = sharesObjects && (kind === 'incremental' || !incremental) ? await baseOf(source, !incremental) : undefined
+        const backup = { source, kind, incremental, recipients: recipientsOf(config.encryption) }
+        const { base, warning } = sharesObjects ? await chooseBase(catalog, store, backup) : {}
         const known = await labelsOf(source)
         const { identityFile } = config.encryption
         const baseSource = createSource({ store, identityFile, headersOf: catalog.headers(), signal: context.signal })
@@ -120,7 +107,8 @@ export function createCapture(services: Services) {
           ...(base && { base, baseSource }),
           ...(snapshot && { snapshot }),
         }
-        return { ...(await driver.capture(context, request, sink)), versions, startedAt }
+        const captured = await driver.capture(context, request, sink)
+        return { ...captured, ...(warning && { warnings: [warning, ...captured.warnings] }), versions, startedAt }
       })
     })
 

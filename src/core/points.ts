@@ -63,13 +63,23 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
   return undefined
 }
 
+/** What an incremental backup builds on: the newest recovery point, unless it may be damaged. */
+export function baseOfIncremental(points: readonly PointSummary[]): PointSummary | undefined {
+  return unlessSuspect(points.toSorted(newestFirst)[0], points)
+}
+
 /**
- * The newest, whose objects the next one may share unasked. Where a verification has failed since the oldest of them was stored,
- * none: the next one stores everything anew, and does not inherit the damage.
+ * What a dump shares objects with: the newest that needs no other. If dumps shared with the one before them, each would keep an
+ * older one, and retention could delete none.
  */
-export function baseToShare(points: readonly PointSummary[]): PointSummary | undefined {
-  const newest = points.toSorted(newestFirst)[0]
-  const shared = points.filter(({ id }) => id === newest?.id || newest?.parents.includes(id))
-  const since = Math.min(...shared.map(({ createdAt }) => Date.parse(createdAt)))
-  return points.some(({ proof, createdAt }) => proof?.ok === false && Date.parse(createdAt) >= since) ? undefined : newest
+export function baseOfDump(points: readonly PointSummary[]): PointSummary | undefined {
+  const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
+  return unlessSuspect(standalone.sort(newestFirst)[0], points)
+}
+
+/** A verification that failed since the oldest of its objects was stored may have failed on that object. */
+function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
+  const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
+  const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
+  return points.some(({ proof, createdAt }) => proof?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
 }

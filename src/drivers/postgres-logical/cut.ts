@@ -1,6 +1,6 @@
 /**
  * An archive cut into objects: large tables have objects of their own, small ones share some. So one table can be read without
- * the others, and what has not changed since the last recovery point need not be stored again.
+ * the others, and what has not changed since an earlier recovery point need not be stored again.
  */
 import { closeSync, openSync, readdirSync, writeSync } from 'node:fs'
 import { join } from 'node:path'

@@ -23,7 +23,7 @@ export interface Dumping {
   folder: string
   sink: ArtifactSink
   context: DriverContext
-  /** What the last recovery point has need not be stored again. */
+  /** What the base has need not be stored again. */
   stored: StoredPieces
   onWarning(warning: string): void
 }

@@ -19,7 +19,7 @@ const DATA = 'archive-data'
 /** Objects that are stored at once: one is read by zstd while pg_dump goes on with the next. */
 const AT_ONCE = 3
 
-/** Objects of the last recovery point, by the BLAKE3 of what is in them. */
+/** Objects of the base, by the BLAKE3 of what is in them. */
 export type StoredPieces = ReadonlyMap<string, Artifact>
 
 /** Then a table is stored again that has not changed: until then the old recovery points that have it have to stay. */

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { baseToShare, newestOf, soundestOf } from '../../../src/core/points.ts'
+import { baseOfIncremental, newestOf, soundestOf } from '../../../src/core/points.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>
@@ -51,11 +51,11 @@ describe('what a restore takes where no point is named', () => {
 it('a new point shares objects with the newest, unless a verification has failed since the oldest of them was stored', () => {
   const sharing = { ...point(4, 'scheduled'), parents: ['2 manual'] }
   const failed = (day: number) => ({ ...point(day, 'manual'), proof: { depth: 'full', at: '', ok: false } }) as PointSummary
-  expect(baseToShare([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
-  expect(baseToShare([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
-  expect(baseToShare([point(2, 'manual'), failed(3), sharing])).toBeUndefined()
-  expect(baseToShare([point(2, 'manual'), failed(3), sharing, point(5, 'manual')])?.id).toBe('5 manual')
-  expect(baseToShare([])).toBeUndefined()
+  expect(baseOfIncremental([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
+  expect(baseOfIncremental([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
+  expect(baseOfIncremental([point(2, 'manual'), failed(3), sharing])).toBeUndefined()
+  expect(baseOfIncremental([point(2, 'manual'), failed(3), sharing, point(5, 'manual')])?.id).toBe('5 manual')
+  expect(baseOfIncremental([])).toBeUndefined()
 })
 
 it('a long chain of unverified incremental backups is judged without following every path through it', () => {

@@ -1,0 +1,113 @@
+/** Which recovery point a backup builds on. The driver stands for any that shares objects: a table is a word, stored once. */
+import { afterEach, describe, expect, it, vi } from 'vitest'
+import { createCapture } from '../../activities/capture.ts'
+import { createPublishActivities } from '../../activities/publish.ts'
+import type { Services } from '../../activities/services.ts'
+import { digestOf } from '../../src/catalog/canonical.ts'
+import type { PointKind } from '../../src/core/ids.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import { planRetention } from '../../src/core/retention.ts'
+import type { CaptureRequest } from '../../src/drivers/driver.ts'
+import { storedPieces } from '../../src/drivers/postgres-logical/pieces.ts'
+import { createMemoryStore } from '../../src/storage/memory.ts'
+import type { ObjectInfo, Store } from '../../src/storage/store.ts'
+import { inActivity } from '../support/activity.ts'
+import { catalogOn, proofOf, putArtifact } from '../support/catalog.ts'
+
+const source = 'orders'
+afterEach(() => void vi.useRealTimers())
+
+async function storeTables(store: Store, tables: string[], { id, base }: CaptureRequest) {
+  const stored = storedPieces(base, new Date())
+  const artifacts = tables.map(async (table) => {
+    const contentBlake3 = digestOf(Buffer.from(table))
+    return stored.get(contentBlake3) ?? { ...(await putArtifact(store, source, id, table)), role: 'archive-data', contentBlake3 }
+  })
+  const consistency = { time: new Date().toISOString() }
+  return { artifacts: await Promise.all(artifacts), consistency, sizeBytes: 100, fileCount: tables.length, warnings: [] }
+}
+
+/** One backup a day. The store says `info` of every object. */
+function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
+  vi.useFakeTimers({ toFake: ['Date'] })
+  const memory = createMemoryStore()
+  const store: Store = { ...memory, head: (key) => memory.head(key).then((found) => found && { ...found, ...info }) }
+  const catalog = catalogOn(store)
+  const backUp = async (kind: PointKind, tables = ['same']): Promise<Manifest> => {
+    vi.setSystemTime(Date.now() + 86_400_000)
+    const services = {
+      config: { sources: { orders: { driver: 'postgres-logical', repository: 'hot' } }, encryption: { recipients: ['age1test'] } },
+      store: async () => store,
+      catalog: async () => catalog,
+      limits: () => ({}),
+      driver: async () => ({
+        capabilities: { sharesObjects: true, incremental },
+        preflight: async () => ({ versions: {} }),
+        capture: (_: unknown, request: CaptureRequest) => storeTables(store, tables, request),
+      }),
+    } as unknown as Services
+    const place = { source, kind, id: await catalog.reserveId(source, kind, new Date()) }
+    const staged = await inActivity(() => createCapture(services).capture(place))
+    await inActivity(() => createPublishActivities(services).publish({ ...place, ...staged, tags: [], workflowId: 'w', runId: 'r' }))
+    return (await catalog.readManifest(source, place.id)).manifest
+  }
+  const failVerification = async (manifest: Manifest) =>
+    catalog.appendProof(proofOf(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }))
+  return { store, catalog, backUp, failVerification }
+}
+
+describe('a dump', () => {
+  it('keeps at most one older dump from being pruned, whichever tables change on which days', async () => {
+    const { catalog, backUp } = daily()
+    for (let day = 0; day < 20; day++) {
+      const tables = [0, 1, 2].map((table) => `${table}-${Math.floor((day + table) / 3)}`)
+      await backUp('scheduled', ['same', ...tables])
+    }
+    expect(planRetention(await catalog.listPoints(source), { keepLast: 1 }, new Date(), { healthy: true }).keep).toHaveLength(2)
+  })
+
+  it.each(['pre_restore', 'pre_migration', 'full'] as const)('of kind %s needs no other recovery point', async (kind) => {
+    const { backUp } = daily()
+    await backUp('scheduled')
+    expect((await backUp(kind)).parents).toEqual([])
+  })
+
+  it('never needs a safety backup, which would then be kept and copied with it', async () => {
+    const { backUp } = daily()
+    await backUp('pre_restore')
+    expect((await backUp('scheduled')).parents).toEqual([])
+  })
+
+  it('shares no locked object, whose lock would end before its own', async () => {
+    const { backUp } = daily({ info: { retainUntil: new Date() } })
+    await backUp('scheduled')
+    expect((await backUp('scheduled')).parents).toEqual([])
+  })
+})
+
+describe.each(['scheduled', 'incremental'] as const)('a backup of kind %s stores everything again', (kind) => {
+  const incremental = kind === 'incremental'
+
+  it('where an object of its base is missing, and says so', async () => {
+    const { store, backUp } = daily({ incremental })
+    const key = (await backUp(kind)).artifacts[0]?.key ?? ''
+    await store.delete(key)
+    const next = await backUp(kind)
+    expect(next).toMatchObject({ parents: [], warnings: [expect.stringContaining(key)] })
+    expect(await backUp(kind)).toMatchObject({ parents: [next.id], warnings: [] })
+  })
+
+  it('where its base would have to be retrieved from an archive', async () => {
+    const { backUp } = daily({ incremental, info: { storageClass: 'DEEP_ARCHIVE' } })
+    await backUp(kind)
+    expect((await backUp(kind)).parents).toEqual([])
+  })
+
+  it.each([0, 1, 2])('where recovery point %i of three with the same objects has failed its verification', async (index) => {
+    const { backUp, failVerification } = daily({ incremental })
+    const chain = [await backUp(kind), await backUp(kind), await backUp(kind)]
+    await failVerification(chain[index] as Manifest)
+    const next = await backUp(kind)
+    expect([next.parents, (await backUp(kind)).parents]).toEqual([[], [next.id]])
+  })
+})
