@@ -37,6 +37,8 @@ const FROZEN_MS = 10_000
 
 /** Lock not available, statement timeout, deadlock, a table dropped meanwhile: another try may succeed. */
 const AGAIN = ['55P03', '57014', '40P01', '42P01']
+/** The same, as pg_dump reports it. */
+const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
 /** A restore point behind a barrier, with the contents; or, after some tries or without the right to lock, undefined and why. */
 export async function markBehindBarrier(connection: string, options: MarkOptions): Promise<Mark | { refused: string }> {
@@ -47,7 +49,7 @@ export async function markBehindBarrier(connection: string, options: MarkOptions
       const code = (error as { code?: string }).code ?? ''
       options.signal.throwIfAborted()
       if (code === '42501') return { refused: messageOf(error) }
-      if (!AGAIN.includes(code)) throw error
+      if (!AGAIN.includes(code) && !DUMP_CANNOT_LOCK.test(messageOf(error))) throw error
       if (attempt === TRIES) return { refused: `${messageOf(error)} (${TRIES} tries)` }
     }
     await delay(100 + Math.random() * 400 * attempt, undefined, { signal: options.signal })
@@ -82,7 +84,8 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
     const point = await restorePoint(holder, name)
     await holder.query('commit')
     const sequences = movedBetween(before, await sequencesOf(holder))
-    const content = await physicalContent(reader, connection, options)
+    // pg_dump may queue behind a TRUNCATE that waits for the reader, which waits for pg_dump: the server cannot see this deadlock.
+    const content = await physicalContent(reader, connection, { ...options, lockWaitMs: LOCK_MS })
     await reader.query('commit')
     return { ...point, content: { ...content, sequences }, warnings: [] }
   } finally {
@@ -95,13 +98,13 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
 export async function physicalContent(
   client: Client,
   connection: string,
-  { binDir, signal, onProgress, before }: Omit<MarkOptions, 'name'> & { before?: boolean },
+  { binDir, signal, onProgress, before, lockWaitMs }: Omit<MarkOptions, 'name'> & { before?: boolean; lockWaitMs?: number },
 ): Promise<Content> {
   const { id: snapshot } = await one<{ id: string }>(client, 'select pg_export_snapshot() as id')
   return contentOf(client, {
     carried: 'physical',
     sequences: false,
-    schema: { connection, binDir, snapshot },
+    schema: { connection, binDir, snapshot, ...(lockWaitMs !== undefined && { lockWaitMs }) },
     before: before ?? false,
     signal,
     onTable: onProgress,
