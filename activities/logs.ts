@@ -21,7 +21,7 @@ export interface ExaminedLog extends LogLeaving {
 }
 
 interface Wish {
-  points: readonly { manifest: Manifest }[]
+  points: readonly { manifest: Manifest; sound: boolean }[]
   /** Archived before that; however young where it is not said. */
   before?: Date
   host: string | undefined
@@ -50,7 +50,8 @@ export async function leavingOf(
   const { planLog } = await services.repositoryDriver(source, host)
   if (!planLog) throw noLog(source, archive)
   const manifests = points.map(({ manifest }) => manifest)
-  return (held) => planLog({ archive, held, points: manifests, before })
+  const unsound = points.filter(({ sound }) => !sound).map(({ manifest }) => manifest.id)
+  return (held) => planLog({ archive, held, points: manifests, unsound, before })
 }
 
 function noLog(source: string, archive: string): HoldfastError {

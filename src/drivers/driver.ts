@@ -239,6 +239,8 @@ export interface LogKeeping {
   held: readonly Held[]
   /** Every point that stays, of whichever archive. */
   points: readonly Manifest[]
+  /** Ids of those that failed their verification, or need one that did. */
+  unsound?: readonly string[]
   /** What was archived since stays. */
   before: Date
 }

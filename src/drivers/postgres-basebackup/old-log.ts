@@ -23,14 +23,13 @@ export function basesSince(points: readonly Manifest[], since: number): Manifest
 
 export function planLog(
   { wal, pitrWindow }: Pick<BasebackupConfig, 'wal' | 'pitrWindow'>,
-  { archive, held, points, before }: LogKeeping,
+  { archive, held, points, unsound = [], before }: LogKeeping,
   now = Date.now(),
 ): LogLeaving {
   const since = Math.min(before.getTime(), now - seconds(pitrWindow) * 1000)
-  const bases = basesSince(
-    points.filter((manifest) => factsOf(manifest).archive === archive),
-    since,
-  )
+  const own = points.filter((manifest) => factsOf(manifest).archive === archive)
+  const sound = own.filter(({ id }) => !unsound.includes(id))
+  const bases = [...basesSince(own, since), ...basesSince(sound, since)]
   if (bases.length === 0 && archive === wal.archive) return { go: [], left: 'no recovery point uses it yet' }
   const { segmentBytes } = factsOf(bases[0] ?? ({ consistency: {} } as Manifest))
   const numberOf = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0

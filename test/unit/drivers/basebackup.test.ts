@@ -45,8 +45,8 @@ describe('the log that may go', () => {
     }) as unknown as Manifest
   /** One segment a day, the oldest first. */
   const held = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
-  const plan = (points: Manifest[]) =>
-    planLog({ wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' }, { archive: 'shop', held, points, before: ago(5) }, now)
+  const plan = (points: Manifest[], unsound: string[] = []) =>
+    planLog({ wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' }, { archive: 'shop', held, points, unsound, before: ago(5) }, now)
 
   it('is all before the backup with which a recovery to the first moment of the window begins', () => {
     const { go, needed } = plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)])
@@ -56,6 +56,13 @@ describe('the log that may go', () => {
 
   it('stays where a newer backup begins before it, since a restore went back', () => {
     expect(plan([point('b', 10, 20), point('c', 3, 12)])).toMatchObject({ go: { length: 12 }, needed: { by: 'c' } })
+  })
+
+  it('stays for the backup before one whose verification failed', () => {
+    expect(plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)], ['b'])).toMatchObject({
+      go: { length: 10 },
+      needed: { by: 'a' },
+    })
   })
 
   it('stays as long as no recovery point uses it', () => {
