@@ -7,7 +7,8 @@ import type { Artifact } from '../../core/records.ts'
 import { parseLsn, segmentBefore, segmentName, segmentOf } from '../../core/wal.ts'
 import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { parseConnection, withClient } from '../postgres-common/connect.ts'
+import { formatConnection, parseConnection, withClient } from '../postgres-common/connect.ts'
+import { endSessions, runName } from '../postgres-logical/capture.ts'
 import { segmentsToMark } from '../postgres-physical/own-wal.ts'
 import { firstFreeXid, setMark, settleTimeline } from '../postgres-physical/set-mark.ts'
 import { switchAndAwait } from '../postgres-physical/switch-wal.ts'
@@ -37,7 +38,9 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
   try {
     const fits = request.base?.consistency.systemId === server.systemId
     const { base: _, ...alone } = request
-    const taken = await takeFiles({ ...config, connection, folder, sink, context }, fits ? request : alone)
+    const taken = await withSender(on, request, (named) =>
+      takeFiles({ ...config, connection: named, folder, sink, context }, fits ? request : alone),
+    )
     context.onProgress({ phase: 'mark' })
     const nextXid = await firstFreeXid(connection)
     const mark = await setMark({ ...config, connection }, context, id, attempt > 1)
@@ -69,6 +72,21 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
 }
 
 const PREFIX = 'holdfast-basebackup-'
+
+/** A WAL sender that waits for a checkpoint or the archive does not see that its program has gone, and a standby may need its place. */
+async function withSender<T>(on: Capturing, { id, attempt }: CaptureRequest, use: (connection: string) => Promise<T>): Promise<T> {
+  const { source, config, connection } = on
+  const nameOf = (number: number) => `holdfast ${runName({ name: source, connection, config }, id)} ${number}`
+  const earlier = Array.from({ length: attempt - 1 }, (_, index) => nameOf(index + 1))
+  await endSessions(connection, earlier)
+  try {
+    return await use(formatConnection({ ...parseConnection(connection), application_name: nameOf(attempt) }))
+  } catch (error) {
+    // Where the server is unreachable, the first error says more.
+    await endSessions(connection, [nameOf(attempt)]).catch(() => {})
+    throw error
+  }
+}
 
 function withoutIncremental({ kind }: CaptureRequest, { type, warnings }: Taken): string[] {
   const told = kind !== 'incremental' || type === 'incremental' || warnings.length > 0
