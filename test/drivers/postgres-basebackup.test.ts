@@ -1,5 +1,5 @@
 /** Physical backups with nothing but PostgreSQL's own programs, and the log from `holdfast wal-push`. */
-import { appendFile, copyFile, mkdir, readdir, rename, writeFile } from 'node:fs/promises'
+import { appendFile, copyFile, mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { delimiter, dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
@@ -7,8 +7,10 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { openCluster, OS_USER, settingsLines } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { RestoreTarget, Restored } from '../../src/drivers/driver.ts'
+import { backupOf } from '../../src/drivers/postgres-physical/bases.ts'
 import { run } from '../../src/process/run.ts'
-import { contextFor, failures } from '../conformance/driver.ts'
+import { until } from '../../src/process/wait.ts'
+import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
 import { commandOf } from '../support/format.ts'
 import { withClient } from '../support/session.ts'
@@ -157,6 +159,61 @@ describe('a server that cannot take incremental backups', () => {
     } finally {
       await source.destroy()
     }
+  })
+})
+
+describe('a server that was promoted before its log was archived', () => {
+  let source: BasebackupSource
+  let full: Manifest
+  const loseFromArchive = async (name: string) => {
+    const found = (await readdir(source.store, { recursive: true })).filter((path) => path.endsWith(name))
+    expect(found).toHaveLength(1)
+    for (const path of found) await rm(join(source.store, path), { recursive: true })
+  }
+  beforeAll(async () => {
+    source = await createBasebackupSource()
+    await source.cluster.query('create table orders as select 1 as id')
+    await source.cluster.stop()
+    await writeFile(join(source.cluster.dataDir, 'standby.signal'), '')
+    await source.cluster.start()
+    await source.cluster.query('select pg_promote()')
+    full = await source.take('full')
+    await loseFromArchive('00000002.history')
+  }, 180_000)
+  afterAll(() => source?.destroy())
+
+  it('is recovered without the history of its timeline', async () => {
+    expect(await inCopy(source, full, { latest: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
+  })
+
+  it('is restored while the repository of its log is gone', async () => {
+    await rename(source.store, `${source.store}-gone`)
+    const rows = inCopy(source, full, undefined, (_, query) => query('select id from orders'))
+    expect(await rows.finally(() => rename(`${source.store}-gone`, source.store))).toEqual([{ id: 1 }])
+  })
+
+  it('is restored in place although the archive has lost the first segment of the backup', async () => {
+    await loseFromArchive(backupOf(full).walStart)
+    await source.cluster.query('delete from orders')
+    const { live } = source.driver
+    if (!live) throw new Error('the source has a place')
+    const [context, dir, confirm] = [contextFor(), source.scratch(), await live.fingerprint()]
+    const made = await live.restoreAside(context, full, source.artifacts, { dir, choice: {} })
+    await live.swap(full, confirm, made.oid, { context, source: source.artifacts, dir, choice: {} })
+    expect(await source.cluster.query('select id from orders')).toEqual([{ id: 1 }])
+  })
+
+  it('keeps no WAL sender for a backup that was cancelled while it waited for the archive', async () => {
+    await source.cluster.query("alter system set archive_command = ''")
+    await source.cluster.query('select pg_reload_conf()')
+    const cancel = new AbortController()
+    const taking = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), signal: cancel.signal })
+    const isWaiting = async () =>
+      (await source.cluster.query("select from pg_stat_progress_basebackup where phase like '%archiving%'")).length > 0
+    await until(isWaiting, { timeoutMs: 60_000, what: 'the backup to wait for the archive' })
+    cancel.abort()
+    await expect(taking).rejects.toMatchObject({ code: 'CANCELLED' })
+    await until(async () => !(await isWaiting()), { timeoutMs: 20_000, what: 'the WAL sender to end' })
   })
 })
 

@@ -20,7 +20,7 @@ import { verifyPhysical } from '../postgres-physical/verify.ts'
 import { planIn } from '../postgres-physical/window.ts'
 import { capture } from './capture.ts'
 import type { BasebackupConfig } from './config.ts'
-import { openLog, type ShippedLog } from './log.ts'
+import { emptyLog, openLog, type ShippedLog } from './log.ts'
 import { basesSince, factsOf, planLog } from './old-log.ts'
 import { liveEngine, pointEngine } from './point-engine.ts'
 import { preflight } from './preflight.ts'
@@ -34,10 +34,12 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
   const log = open(wal.archive)
   const programsOf = async ({ versions }: Manifest) => binDir ?? programsFor({ version: versions['postgresql'], server: true })
 
-  async function restoring(manifest: Manifest, artifacts: ArtifactSource): Promise<Restoring> {
+  async function restoring(manifest: Manifest, artifacts: ArtifactSource, needsArchive = true): Promise<Restoring> {
     const { role = 'postgres', database = role } = backupOf(manifest)
     const programs = await programsOf(manifest)
-    const engine = pointEngine(open(factsOf(manifest).archive ?? wal.archive), osUser, { manifest, artifacts, binDir: programs })
+    const { archive = wal.archive, segmentBytes } = factsOf(manifest)
+    const archived = needsArchive ? open(archive) : emptyLog(archive, segmentBytes)
+    const engine = pointEngine(archived, osUser, { manifest, artifacts, binDir: programs })
     return {
       engine: async () => engine,
       artifacts,
@@ -64,7 +66,10 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
     async capture(context, request, sink) {
       return capture({ source: wiring.source, config: await readyToDump(config, connection), connection, log }, context, request, sink)
     },
-    restore: async (context, manifest, source, options) => restorePhysical(await restoring(manifest, source), context, manifest, options),
+    async restore(context, manifest, source, options) {
+      const hasTarget = (options.to ?? options.choice?.to) !== undefined
+      return restorePhysical(await restoring(manifest, source, hasTarget), context, manifest, options)
+    },
     // The server asks the worker for its log: who starts it by hand would wait for ever.
     ...(dataDir !== undefined && service !== undefined && config.group === undefined
       ? { live }

@@ -1,6 +1,6 @@
 /** The log of the cluster, which `holdfast wal-push` archives. */
 import { HoldfastError } from '../../core/errors.ts'
-import { type Archive, formatLsn, parseSegmentName } from '../../core/wal.ts'
+import { type Archive, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
 import { heldIn, postgresLog } from '../../wal/contents.ts'
 import { readWhole } from '../../wal/elsewhere.ts'
 import { fetchWal, type FetchingArchive } from '../../wal/fetch.ts'
@@ -39,6 +39,18 @@ export function shippedLog(name: string, open: () => Promise<FetchingArchive>): 
           at: archivedAt.toISOString(),
         }))
     },
+  }
+}
+
+/** For a restore that needs only the log in its recovery point: it works while the archive is unreachable. */
+export function emptyLog(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): ShippedLog {
+  return {
+    stanza: name,
+    archive: async () => ({ segmentBytes, segments: [], histories: {} }),
+    segmentBytes: async () => segmentBytes,
+    hasWal: async () => false,
+    archiveGet: async () => false,
+    backups: async () => [],
   }
 }
 

@@ -6,8 +6,8 @@ import { branchesOf, newestSegment } from '../../core/wal.ts'
 import type { RestoreTarget } from '../driver.ts'
 import { baseOf } from './bases.ts'
 import type { WalArchive } from './engine.ts'
-import type { Stop } from './quarantine.ts'
-import { planStop } from './restore.ts'
+import type { Stop, TargetTimeline } from './quarantine.ts'
+import { planStop, targetTimeline } from './restore.ts'
 
 export interface Ending {
   /** In words, for notes. */
@@ -15,7 +15,7 @@ export interface Ending {
   /** Where the copy stops beside the cluster; at its mark where it is not given, and compared with what was recorded there. */
   aside?: RestoreTarget
   /** Where the server goes from there once it is in its place. */
-  live?: { stop: Stop; timeline: number }
+  live?: { stop: Stop; timeline: number; target: TargetTimeline }
   /** The last segment that has to be replayed. */
   newest?: string
   segmentBytes: number
@@ -34,7 +34,7 @@ export async function endingOf(engine: Pick<WalArchive, 'archive'>, manifest: Ma
   const newest = newestSegment(archive, timeline)
   return {
     said: `the end of the archive on timeline ${timeline}${newest === undefined ? '' : `, ${newest}`}`,
-    live: { stop: { latest: true }, timeline },
+    live: { stop: { latest: true }, timeline, target: targetTimeline(timeline, archive) },
     ...(newest !== undefined && { newest }),
     segmentBytes: archive.segmentBytes,
   }

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { run } from '../../process/run.ts'
 import { giveTo, postgresUser } from '../postgres-common/folder.ts'
 import { statOf } from './live-place.ts'
-import { recoverySettings, type Stop } from './quarantine.ts'
+import { recoverySettings, type Stop, type TargetTimeline } from './quarantine.ts'
 import { ownFirst, RESTORED_SETTINGS } from './restore.ts'
 
 const AUTO = 'postgresql.auto.conf'
@@ -16,7 +16,7 @@ const END = '# end of recovery by Holdfast'
 
 export interface Recovery {
   stop: Stop
-  timeline: number
+  timeline: TargetTimeline
   restoreCommand: string
 }
 

@@ -121,7 +121,8 @@ async function restoreAside(
     const { engine, ownWal, guard, restored } = filled
     await requireEqual(on, restoring, context, manifest, restored.target)
     await stopInstance({ dataDir: join(dir, 'data') })
-    const { stop, timeline } = ending.live ?? filled
+    const { stop } = ending.live ?? filled
+    const timeline = ending.live?.target ?? filled.timeline
     const fromArchive = guarded(engine.restoreCommand({ dataDir, workDir: join(dir, 'engine') }), ownWal)
     const restoreCommand = guard(fromArchive, { elsewhere: true })
     await settle(dir, dataDir, { stop, timeline, restoreCommand }, osUser)

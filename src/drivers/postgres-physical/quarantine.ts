@@ -8,8 +8,11 @@ import { giveTo, postgresUser } from '../postgres-common/folder.ts'
 /** Where replay is to stop: a target, the end of the backup (`immediate`), or at a position that was marked. */
 export type Stop = RestoreTarget | { immediate: true }
 
+/** PostgreSQL accepts a number above 1 only with its history file; `current`, the timeline of the backup, needs none. */
+export type TargetTimeline = number | 'current'
+
 /** PostgreSQL's own words for the stop. */
-export function recoverySettings(stop: Stop, timeline: number): Record<string, string> {
+export function recoverySettings(stop: Stop, timeline: TargetTimeline): Record<string, string> {
   return { ...targetSettings(stop), recovery_target_timeline: String(timeline), recovery_target_action: 'pause' }
 }
 

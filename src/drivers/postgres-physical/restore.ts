@@ -17,7 +17,7 @@ import { readControlData, settingsToFollow } from './controldata.ts'
 import { type RestoreEngine, withWal } from './engine.ts'
 import { type Guard, installGuard } from './install-guard.ts'
 import { hasOwnWal, layOutOwnWal } from './own-wal.ts'
-import { COPY_SETTINGS, recoverySettings, type Stop, writeSettings } from './quarantine.ts'
+import { COPY_SETTINGS, recoverySettings, type Stop, type TargetTimeline, writeSettings } from './quarantine.ts'
 import { awaitStop, followLog, replayFailure, type StoppedAt } from './replay.ts'
 import { requireSpace } from './space.ts'
 
@@ -45,7 +45,7 @@ export interface Filled {
   restored: Restored
   engine: RestoreEngine
   stop: Stop
-  timeline: number
+  timeline: TargetTimeline
   ownWal: string | undefined
   guard: Guard
 }
@@ -105,6 +105,7 @@ async function fill(
   const engine = await on.engine(place.workDir)
   await requireSameSet(engine, backup)
   const { stop, timeline, archive, own } = await planStop(engine, manifest, to)
+  const followed = targetTimeline(timeline, archive)
   const ownWal = own ? join(place.workDir, 'wal') : undefined
   if (ownWal) await layOutOwnWal(manifest, on.artifacts, ownWal, on.osUser)
   await engine.restore({ label: backup.label, ...place, signal: context.signal, onProgress: context.onProgress })
@@ -113,7 +114,7 @@ async function fill(
   const guard = await installGuard(place, on.osUser)
   await choosePreload(place.dataDir, on.binDir, manifest.versions)
   const stoppedAt = await withWal(engine, { workDir: place.workDir, signal: context.signal }, async (signal) => {
-    const stopped = await replay(on, engine, { ...context, signal }, { ...place, connection, stop, timeline, ownWal, guard })
+    const stopped = await replay(on, engine, { ...context, signal }, { ...place, connection, stop, timeline: followed, ownWal, guard })
     requireReached(stopped, to, archive, timeline)
     const found = { ...stopped, timeline: timelineAt(stopped.lsn, timeline, archive.histories) }
     await writeFile(join(dir, STOP_FILE), JSON.stringify(found))
@@ -121,8 +122,12 @@ async function fill(
     return found
   })
   const target = { kind: to ? ('beside' as const) : ('scratch' as const), dir, connection, database: on.database }
-  return { restored: { target, stoppedAt, bytes: manifest.sizeBytes }, engine, stop, timeline, ownWal, guard }
+  return { restored: { target, stoppedAt, bytes: manifest.sizeBytes }, engine, stop, timeline: followed, ownWal, guard }
 }
+
+/** A server that was promoted before it began to archive has no history there. Without one, a plan stays on the timeline of its backup. */
+export const targetTimeline = (timeline: number, { histories }: Archive): TargetTimeline =>
+  timeline === 1 || histories[timeline] ? timeline : 'current'
 
 interface Plan {
   stop: Stop
@@ -147,10 +152,11 @@ export async function planStop(engine: Pick<RestoreEngine, 'archive'>, manifest:
       { timeline: base.timeline, number: segmentBefore(parseLsn(lsn), archive.segmentBytes) },
       archive.segmentBytes,
     )
-    const own = !archive.segments.some(({ wal }) => wal === marked)
+    // A backup that is in the recovery point itself has all its log there, whatever holes the archive has.
+    const own = !manifest.reference || !archive.segments.some(({ wal }) => wal === marked)
     if (!own || hasOwnWal(manifest)) return { stop: { name: restorePoint }, timeline: base.timeline, archive, own }
   }
-  return { stop: { immediate: true }, timeline: base.timeline, archive }
+  return { stop: { immediate: true }, timeline: base.timeline, archive, own: !manifest.reference }
 }
 
 /** The manifest says which backup it meant, to the byte of the engine's own manifest. */
@@ -169,7 +175,7 @@ interface Replaying {
   workDir: string
   connection: string
   stop: Stop
-  timeline: number
+  timeline: TargetTimeline
   /** Folder of segments that the archive may not have any more. */
   ownWal: string | undefined
   guard: Guard
