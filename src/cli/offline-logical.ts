@@ -43,7 +43,7 @@ function fileOf({ part, key }: Artifact, into: string): string {
   return file
 }
 
-const isDump = ({ driver }: Manifest) => driver.startsWith('postgres-')
+const isDump = ({ driver }: Manifest) => driver.startsWith('postgres-') && driver !== 'postgres-basebackup'
 
 interface Recorded {
   database?: { name?: string }

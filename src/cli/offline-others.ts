@@ -22,10 +22,27 @@ const nextOfCommand = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${shellWord(join(into, 'data'))}`,
 ]
 
-const OWN: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = { files: nextOfFiles, command: nextOfCommand }
+const OWN: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
+  files: nextOfFiles,
+  command: nextOfCommand,
+  'postgres-basebackup': nextOfCluster,
+}
 
 /** In the words of the driver's page where more than one program has a part in it. */
 export const nextOfOthers = (manifest: Manifest, into: string): string[] =>
   OWN[manifest.driver]?.(manifest, into) ?? [
     `# The decrypted files are in ${shellWord(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${BY_HAND}"`,
   ]
+
+function nextOfCluster({ artifacts, versions }: Manifest, into: string): string[] {
+  const archives = artifacts.filter(({ role }) => role === 'files').map(({ part }) => shellWord(part))
+  const folders = archives.map((_, index) => (archives.length === 1 ? 'cluster' : `backup-${index}`))
+  return [
+    `# Give the files to the user that runs PostgreSQL. Run these commands as that user, with the programs of PostgreSQL ${versions['postgresql']}`,
+    `cd ${shellWord(into)}`,
+    ...archives.map((archive, index) => `mkdir -m 700 ${folders[index]} && tar -x -f ${archive} -C ${folders[index]}`),
+    ...(archives.length > 1 ? [`pg_combinebackup --output cluster ${folders.join(' ')}`] : []),
+    'mv wal/* cluster/pg_wal/',
+    '# The folder cluster is the data directory as of this backup, without later writes. Check its settings, and start it with archive_mode = off',
+  ]
+}

@@ -5,6 +5,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { openCluster, OS_USER, settingsLines } from '../../scripts/toolbox/postgres.ts'
+import { restoreFiles } from '../../src/cli/offline-logical.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { RestoreTarget, Restored } from '../../src/drivers/driver.ts'
 import { backupOf } from '../../src/drivers/postgres-physical/bases.ts'
@@ -115,6 +116,16 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
       expect(failures(await proved(source, full))).toEqual([])
     } finally {
       await rename(`${archive}-away`, archive)
+    }
+  })
+
+  it('restore --offline prints commands that make a whole data directory', async () => {
+    for (const point of [full, await source.take('incremental', full)]) {
+      const into = join(source.root, `offline ${point.id}`)
+      const { next } = await restoreFiles(point, source.artifacts, { into, onProgress: () => {} })
+      const env = { PATH: [source.cluster.binDir, process.env['PATH']].join(delimiter) }
+      await run({ program: 'bash', args: ['-e', '-c', next.join('\n')], env })
+      await run({ program: join(source.cluster.binDir, 'pg_verifybackup'), args: [join(into, 'cluster')] })
     }
   })
 
