@@ -5,8 +5,9 @@ export default defineConfig({
   test: {
     globalSetup: ['test/support/global-setup.ts'],
     setupFiles: ['scripts/testing/cpu-time.ts'],
-    testTimeout: 120_000,
-    hookTimeout: 180_000,
+    // These end a test that hangs. A busy machine has taken more than two minutes for one that did not.
+    testTimeout: 240_000,
+    hookTimeout: 300_000,
     expect: { poll: { timeout: 30_000 } },
     pool: 'forks',
     // A file that has servers waits for them half of its time, or more: twice the two cores that this is meant for.

@@ -142,6 +142,6 @@ async function requireSpace(folder: string, { facts }: DumpOptions): Promise<voi
   throw new HoldfastError(
     'SPACE_SHORT',
     `Cannot dump ${facts.name} into ${folder}: it has ${bavail * bsize} bytes free, and the dump may need ${facts.bytes}`,
-    { object: folder, next: 'choose another scratchDir, or set format: custom, which needs no space' },
+    { object: folder, next: 'choose another scratchDir, or set format: custom, which needs about 270 MB' },
   )
 }
