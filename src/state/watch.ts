@@ -28,13 +28,17 @@ export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhol
   let looking: Promise<T> | undefined
   let timer: NodeJS.Timeout | undefined
   let restMs = everyMs
+  let tookMs = 0
 
   const lookNow = async (): Promise<T> => {
     const started = Date.now()
     try {
       const state = await look()
       last = { state, at: Date.now(), begun: started }
-      restMs = isWhole(state) ? Math.min(LONGEST_REST_MS, Math.max(everyMs, REST * (last.at - started))) : everyMs
+      // One slow look says little: the first reads everything, often while the machine is busy starting.
+      const usualMs = Math.min(tookMs, last.at - started)
+      tookMs = last.at - started
+      restMs = isWhole(state) ? Math.min(LONGEST_REST_MS, Math.max(everyMs, REST * usualMs)) : everyMs
       for (const listener of listeners) listener(state)
       return state
     } catch (error) {

@@ -101,7 +101,7 @@ describe('on the page', () => {
     await op.goto('/sources/shop/restore')
     await op.getByLabel('What').fill('orders')
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
-    await op.getByText('The live database does not have it').waitFor({ timeout: 120_000 })
+    await op.getByText('public.orders: The live database does not have it').waitFor({ timeout: 120_000 })
     await op.getByRole('button', { name: 'Copy back' }).click()
     await op.getByText('created public.orders with 1000 rows').waitFor({ timeout: 120_000 })
     expect(await cluster.query('select count(*)::int as rows from orders', 'shop')).toEqual([{ rows: 1000 }])

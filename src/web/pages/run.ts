@@ -31,7 +31,7 @@ export function runPage(run: RunDescription, act: Act, temporalUi?: string): str
   const said = progress.map(progressText).filter(Boolean)
   const main = html`<h1>${headline(run)}</h1><p class="quiet">${about(type)}. Started ${moment(startedAt)}, ${endedAt === undefined ? `${took} ago` : `took ${took}`}</p>
 !${view && endedAt === undefined ? waitingPart(workflowId, view, act) : ''}!${failurePart(run, act)}
-!${outcomeLines(type, result).map(outcomeLine)}!${copyBackPart(result, act)}!${discardPart(result, act)}
+!${copyBackPart(result, act)}!${outcomeLines(type, result).map(outcomeLine)}!${discardPart(result, act)}
 !${view && view.steps.length > 0 ? stepTable(view.steps) : ''}!${said.map((line) => html`<p>${line}</p>`)}
 !${endedAt === undefined && !view ? html`<p class="note">Its steps are unknown, because no worker answers: ${viewProblem ?? ''}</p>` : ''}
 !${view && view.log.length > 0 ? logPart(view.log) : ''}
@@ -109,14 +109,15 @@ function failurePart({ type, input, failure }: RunDescription, act: Act): string
 const fieldsOf = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
   Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
 
-/** The lines above it have said what would change. */
+/** Comes first: the run has succeeded, and the rows are not back yet. */
 function copyBackPart(result: unknown, act: Act): string {
-  const { source, instance, tables } = (result ?? {}) as Partial<RestoreReport>
+  const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
   const names = askedTables(tables)
   if (source === undefined || instance === undefined || names.length === 0) return ''
-  const into =
-    names.length === 1 ? field('into', 'Into a new table', { hint: 'A name like orders_before. Empty: as described above.' }) : ''
-  return html`<section class="card">!${startForm(act, 'copyBack', 'Copy back', { source, instance, tables: JSON.stringify(names) }, into)}</section>`
+  const lines = tables.flatMap(({ name, changes = [] }) => changes.map((change) => html`<li><b>${name}</b>: ${change}</li>`))
+  const into = names.length === 1 ? field('into', 'Or name a new table for all rows', { hint: 'Optional, like orders_before.' }) : ''
+  const form = startForm(act, 'copyBack', 'Copy back to the live database', { source, instance, tables: JSON.stringify(names) }, into)
+  return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
 /** What was restored to a new instance runs until somebody ends it. */

@@ -17,12 +17,11 @@ it('a look that did not find everything is made again soon, however long it took
       vi.setSystemTime(Date.now() + 16_000)
       return looks
     }
-    const state = createWatched(look, 10_000, (found) => found > 1)
-    expect(await state.read()).toBe(1)
-    vi.setSystemTime(Date.now() + 11_000)
-    expect(await state.read()).toBe(2)
-    vi.setSystemTime(Date.now() + 11_000)
-    expect(await state.read()).toBe(2)
+    const state = createWatched(look, 10_000, (found) => found > 2)
+    for (const expected of [1, 2, 3, 3]) {
+      expect(await state.read()).toBe(expected)
+      vi.setSystemTime(Date.now() + 11_000)
+    }
   } finally {
     vi.useRealTimers()
   }
@@ -92,7 +91,24 @@ it('a look that takes long is not made for everybody who asks', async () => {
       vi.setSystemTime(Date.now() + 15_000)
       await state.read()
     }
-    expect(looks).toBe(1)
+    // The second shows that the first was not slow by chance.
+    expect(looks).toBe(2)
+  } finally {
+    vi.useRealTimers()
+  }
+})
+
+it('one slow look, as while everything starts, does not keep its state on the page for minutes', async () => {
+  vi.useFakeTimers({ toFake: ['Date'] })
+  try {
+    let looks = 0
+    const watched = createWatched(async () => {
+      vi.setSystemTime(Date.now() + 15_000)
+      return ++looks
+    }, 10_000)
+    await watched.read()
+    vi.setSystemTime(Date.now() + 61_000)
+    expect(await watched.read()).toBe(2)
   } finally {
     vi.useRealTimers()
   }
