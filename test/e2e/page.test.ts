@@ -99,7 +99,7 @@ describe('on the page', () => {
   it('a dropped table is restored, and copied back once the page has said what that changes', async () => {
     await cluster.query('drop table orders', 'shop')
     await op.goto('/sources/shop/restore')
-    await op.getByLabel('What').fill('orders')
+    await op.getByLabel('What', { exact: true }).fill('orders')
     await op.getByRole('button', { name: 'Restore', exact: true }).click()
     await op.getByText('public.orders: The live database does not have it').waitFor({ timeout: 120_000 })
     await op.getByRole('button', { name: 'Copy back' }).click()
