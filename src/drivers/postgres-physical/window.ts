@@ -24,6 +24,8 @@ export async function planRecovery(
   target: RestoreTarget,
   manifests: readonly Manifest[] = [],
 ): Promise<PitrChoice & { pointId?: string }> {
+  // Before the repository is read: it may be slow, or unreachable.
+  refuseSequence(target)
   const systems = await systemsOf(engine)
   const manifestOf = ({ label }: { label: string }) => manifests.find(({ reference }) => reference?.label === label)
   const choice = planIn(
@@ -40,11 +42,7 @@ export async function planRecovery(
 
 /** The newest system first: an upgrade of PostgreSQL makes another one, with an archive of its own. */
 export function planIn(systems: readonly { archive: Archive; bases: PitrBase[] }[], target: RestoreTarget): PitrChoice {
-  if (target.sequence !== undefined)
-    throw new HoldfastError('INPUT_INVALID', 'a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
-      object: 'sequence',
-      next: 'give the time, or a source of driver postgres-events',
-    })
+  refuseSequence(target)
   const refusals: unknown[] = []
   // The latest state is that of the newest system. A moment may lie before the upgrade that made it.
   for (const { archive, bases } of target.latest ? systems.slice(0, 1) : systems) {
@@ -55,4 +53,12 @@ export function planIn(systems: readonly { archive: Archive; bases: PitrBase[] }
     }
   }
   throw refusals[0]
+}
+
+function refuseSequence(target: RestoreTarget): void {
+  if (target.sequence !== undefined)
+    throw new HoldfastError('INPUT_INVALID', 'a physical source knows no sequence of events: it stops at a time, lsn, xid or name', {
+      object: 'sequence',
+      next: 'give the time, or a source of driver postgres-events',
+    })
 }
