@@ -54,9 +54,6 @@ const BEGIN = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.curre
 /** For a superuser's own statements: an event trigger may refuse them, or write down what is no change of anybody's. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
-/** For psql in commands that a person runs: the least that decides what a statement means. */
-export const PSQL_OPTIONS = `-c search_path=${SEARCH_PATH} -c standard_conforming_strings=on`
-
 /** `options` of a connection, with these settings after the user's own. */
 export function withSettings({ options }: ConnectionWords, settings: Readonly<Record<string, string>>): string {
   return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
