@@ -5,6 +5,7 @@ import { defineSearchAttributeKey, SearchAttributeType } from '@temporalio/commo
 import { NativeConnection, Worker } from '@temporalio/worker'
 import { canonicalBytes } from '../../src/catalog/canonical.ts'
 import { until } from '../../src/process/wait.ts'
+import { bundleWorkflows } from '../../workers/workflows.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
 import type { OpenSample, SampleSource } from './sample.ts'
@@ -92,10 +93,15 @@ async function makeNamespace({ connection: { workflowService, operatorService } 
   await until(known, { timeoutMs: 30_000, what: 'the namespace of the sample' })
 }
 
+let bundled: Promise<string> | undefined
+
 async function withWorker<T>({ address }: TemporalServer, work: () => Promise<T>): Promise<T> {
+  // Bundling in this process would hold up the clients of the other samples, on a busy machine beyond their time limits.
+  bundled ??= bundleWorkflows(undefined, workflowsPath)
+  const workflowBundle = { code: await bundled }
   const connection = await NativeConnection.connect({ address })
   try {
-    const worker = await Worker.create({ connection, namespace: NAMESPACE, taskQueue: QUEUE, workflowsPath })
+    const worker = await Worker.create({ connection, namespace: NAMESPACE, taskQueue: QUEUE, workflowBundle })
     return await worker.runUntil(work)
   } finally {
     await connection.close()

@@ -17,7 +17,7 @@ beforeAll(async () => {
   const standIns = await Promise.all(Object.entries(STAND_INS).map(async ([name, open]) => [name, await open()] as const))
   const samples = await Promise.all(Object.entries(SAMPLES).map(async ([name, open]) => [name, await open()] as const))
   stack = await openSourceStack(Object.fromEntries([...samples, ...standIns]))
-}, 300_000)
+}, 600_000)
 afterAll(() => stack?.close())
 
 describe.concurrent('at the same time as all others', { timeout: 600_000 }, () => {

@@ -38,16 +38,14 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     const dir = await reachableFolder('hfs-')
     cleanup.add(() => rm(dir, { recursive: true, force: true }))
     const samples: Record<string, SampleSource> = {}
-    const opened = Object.entries(openers).map(async ([name, open]) => {
+    // One after the other: a dozen servers that start at once on two cores outlast the time limits of their clients.
+    for (const [name, open] of Object.entries(openers)) {
       const own = join(dir, name)
       await mkdir(own, { mode: 0o755 })
       const sample = await open(own)
       cleanup.add(() => sample.close())
       samples[name] = sample
-    })
-    // Each to its end: what came up behind the cleanup would stay.
-    await Promise.allSettled(opened)
-    await Promise.all(opened)
+    }
     const temporal = await startTemporal()
     cleanup.add(() => temporal.stop())
     const kept = await keptIn(options.home ?? dir)
