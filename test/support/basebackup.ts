@@ -29,7 +29,8 @@ export interface BasebackupSource {
 }
 
 export async function createBasebackupSource(version?: PostgresVersion, settings: Record<string, string> = {}): Promise<BasebackupSource> {
-  const root = await reachableFolder('holdfast-basebackup-test-')
+  // As long as the folder of a container's volume: no socket of a restored instance fits below it.
+  const root = await reachableFolder('holdfast-basebackup-test-of-long-paths-')
   const store = join(root, 'store')
   await mkdir(store)
   await giveToPostgres(store)

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { userToBecome } from '../../process/user.ts'
+import { unlinkShortPath } from './short-path.ts'
 
 const MARK = '.holdfast-scratch'
 
@@ -21,6 +22,7 @@ export async function makeOwnFolder(dir: string, osUser?: string): Promise<void>
 /** No error where there is nothing; one that is not ours is refused. */
 export async function removeOwnFolder(dir: string): Promise<void> {
   await requireOwnFolder(dir)
+  await unlinkShortPath(dir)
   // Node's own keeps a list of all that is below.
   await run({ program: 'rm', args: ['-rf', '--', dir] })
 }

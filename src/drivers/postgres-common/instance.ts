@@ -3,11 +3,12 @@
  * effects outside), found again after a crash of the worker, and ended without leaving a process or shared memory.
  */
 import { access, readdir, readFile, rm, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { linkShortPath, shortPath } from '../common/short-path.ts'
 import { giveTo, makeFolder, postgresUser } from './folder.ts'
 import { preloadOf } from './preload.ts'
 import { majorOf, versionOfFiles } from './programs.ts'
@@ -17,7 +18,8 @@ export { makeFolder, makeScratchFolder, postgresUser } from './folder.ts'
 
 export interface InstanceOptions {
   dataDir: string
-  socketDir: string
+  /** `socketDirOf` the folder that holds the data directory, by default. */
+  socketDir?: string
   binDir: string
   osUser?: string | undefined
   /** Given on the command line, where they win over every file of the data directory: so never a secret. */
@@ -66,17 +68,15 @@ const QUARANTINE = {
   cluster_name: 'holdfast_scratch',
 } as const
 
+/** The `host` of a connection to the instance in this scratch folder. */
+export const socketDirOf = (dir: string): string => join(shortPath(dir), 'socket')
+
 /** Starts the instance, or finds it running, and resolves when it accepts connections (in recovery: read-only ones). */
 export async function startInstance(options: InstanceOptions): Promise<Instance> {
-  const { dataDir, socketDir } = options
+  const { dataDir, socketDir = socketDirOf(dirname(dataDir)) } = options
   const logFile = options.logFile ?? `${dataDir}.log`
   const socket = join(socketDir, `.s.PGSQL.${QUARANTINE.port}`)
-  if (Buffer.byteLength(socket) > 107) {
-    throw new HoldfastError('CONFIG_INVALID', `Cannot start PostgreSQL: the path of its socket is longer than 107 bytes: ${socket}`, {
-      object: socket,
-      next: 'choose a shorter scratchDir, or a shorter dataDir for a restore in place',
-    })
-  }
+  if (!options.socketDir) await linkShortPath(dirname(dataDir))
   const running = await runningInstance(dataDir)
   if (running) return { pid: running.pid, port: running.port, socketDir: running.socketDir, logFile }
 

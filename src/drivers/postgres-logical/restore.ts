@@ -9,7 +9,7 @@ import type { ArtifactSource, DriverContext, Restored, Target } from '../driver.
 import { formatConnection, withClient } from '../postgres-common/connect.ts'
 import { patientEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
-import { destroyInstance, makeFolder, makeScratchFolder, postgresUser, startInstance } from '../postgres-common/instance.ts'
+import { destroyInstance, makeFolder, makeScratchFolder, postgresUser, socketDirOf, startInstance } from '../postgres-common/instance.ts'
 import { choosePreload } from '../postgres-common/preload.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
@@ -86,7 +86,6 @@ async function sizeOf(connection: string): Promise<number> {
 export async function startAgain(config: ReadySource, dir: string, signal?: AbortSignal): Promise<void> {
   await startInstance({
     dataDir: join(dir, 'data'),
-    socketDir: join(dir, 'socket'),
     binDir: config.binDir,
     osUser: config.osUser,
     settings: SCRATCH_SETTINGS,
@@ -121,7 +120,7 @@ async function startScratch(
 }
 
 function words(dir: string, manifest: Manifest): Record<string, string> {
-  return { host: join(dir, 'socket'), port: '5432', user: recordedIn(manifest).database.bootstrapRole }
+  return { host: socketDirOf(dir), port: '5432', user: recordedIn(manifest).database.bootstrapRole }
 }
 
 async function removeDump(dump: string): Promise<void> {

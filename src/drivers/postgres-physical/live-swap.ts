@@ -8,6 +8,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { processesIn } from '../../process/in-folder.ts'
 import { renameDurably } from '../../storage/durable.ts'
+import { unlinkShortPath } from '../common/short-path.ts'
 import type { DriverContext } from '../driver.ts'
 import { begin, begun, forget, type Under } from './live-note.ts'
 import { isThere, type LivePlace, statOf } from './live-place.ts'
@@ -75,6 +76,7 @@ async function replaced(dataDir: string, copy: string, kept: string): Promise<vo
 /** Nothing is under way any more. What the copy's folder still has goes, but for a recovery that is yet to come. */
 export async function ended(place: LivePlace, made: string): Promise<void> {
   await forget(place.dataDir)
+  await unlinkShortPath(asideOf(place.dataDir, made))
   if (place.service) await rm(asideOf(place.dataDir, made), { recursive: true, force: true, maxRetries: 5 })
 }
 

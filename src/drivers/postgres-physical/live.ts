@@ -164,7 +164,6 @@ async function refuseTablespaces(engine: LiveOn['engine'], manifest: Manifest): 
   })
 }
 
-/** Short: a socket has to fit below it. */
 const asidePrefix = (dataDir: string, { id }: Manifest): string => `${dataDir}.${id}-`
 
 async function removeAsides({ dataDir }: LivePlace, manifest: Manifest): Promise<void> {

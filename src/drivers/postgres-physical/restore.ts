@@ -10,7 +10,7 @@ import { until } from '../../process/wait.ts'
 import type { ArtifactSource, DriverContext, RestoreChoice, Restored, RestoreTarget } from '../driver.ts'
 import { collationWarnings } from '../postgres-common/collations.ts'
 import { formatConnection, withClient } from '../postgres-common/connect.ts'
-import { destroyInstance, makeFolder, makeScratchFolder, startInstance, stopInstance } from '../postgres-common/instance.ts'
+import { destroyInstance, makeFolder, makeScratchFolder, socketDirOf, startInstance, stopInstance } from '../postgres-common/instance.ts'
 import { choosePreload } from '../postgres-common/preload.ts'
 import { type BackupFacts, backupOf, baseOf } from './bases.ts'
 import { readControlData, settingsToFollow } from './controldata.ts'
@@ -100,7 +100,7 @@ async function fill(
   { dir, to, promote: ends }: RestoreOptions,
 ): Promise<Filled> {
   const backup = backupOf(manifest)
-  const place = { dataDir: join(dir, 'data'), socketDir: join(dir, 'socket'), workDir: join(dir, 'engine') }
+  const place = { dataDir: join(dir, 'data'), workDir: join(dir, 'engine') }
   for (const folder of [place.workDir, join(place.workDir, 'tablespaces')]) await makeFolder(folder, on.osUser)
   const engine = await on.engine(place.workDir)
   await requireSameSet(engine, backup)
@@ -110,7 +110,7 @@ async function fill(
   if (ownWal) await layOutOwnWal(manifest, on.artifacts, ownWal, on.osUser)
   await engine.restore({ label: backup.label, ...place, signal: context.signal, onProgress: context.onProgress })
   await copyFile(join(place.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
-  const connection = formatConnection({ host: place.socketDir, port: '5432', user: on.role, dbname: on.database, sslmode: 'disable' })
+  const connection = formatConnection({ host: socketDirOf(dir), port: '5432', user: on.role, dbname: on.database, sslmode: 'disable' })
   const guard = await installGuard(place, on.osUser)
   await choosePreload(place.dataDir, on.binDir, manifest.versions)
   const stoppedAt = await withWal(engine, { workDir: place.workDir, signal: context.signal }, async (signal) => {
@@ -171,7 +171,6 @@ async function requireSameSet(engine: RestoreEngine, { label, manifestDigest }: 
 
 interface Replaying {
   dataDir: string
-  socketDir: string
   workDir: string
   connection: string
   stop: Stop
@@ -182,7 +181,7 @@ interface Replaying {
 }
 
 async function replay(on: Restoring, engine: RestoreEngine, context: DriverContext, place: Replaying): Promise<StoppedAt> {
-  const { dataDir, socketDir, connection, stop } = place
+  const { dataDir, connection, stop } = place
   const logFile = `${dataDir}.log`
   let follow = settingsToFollow(await readControlData({ dataDir, binDir: on.binDir, osUser: on.osUser }))
   for (let start = 0; start <= RAISES; start++) {
@@ -192,7 +191,7 @@ async function replay(on: Restoring, engine: RestoreEngine, context: DriverConte
       on.osUser,
     )
     const log = followLog(logFile, start === 0 ? 0 : await sizeOf(logFile))
-    const instance = { dataDir, socketDir, binDir: on.binDir, osUser: on.osUser, logFile, timeoutMs: START_MS, signal: context.signal }
+    const instance = { dataDir, binDir: on.binDir, osUser: on.osUser, logFile, timeoutMs: START_MS, signal: context.signal }
     const outcome = await startInstance(instance).then(
       () =>
         awaitStop({

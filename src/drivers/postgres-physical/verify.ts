@@ -174,7 +174,7 @@ async function engineAssertions(
     },
     { accept: [0, 1], signal },
   )
-  await startInstance({ dataDir, socketDir: join(dir, 'socket'), binDir: on.binDir, osUser: on.osUser, signal })
+  await startInstance({ dataDir, binDir: on.binDir, osUser: on.osUser, signal })
   return [...found, { name: 'page checksums', ok: sums.exitCode === 0, expected: 'no bad page', actual: words(sums, 'no bad page') }]
 }
 

@@ -9,6 +9,7 @@ import { startDaemon } from '../../process/daemon.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { makeOwnFolder, removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { linkShortPath, shortPath } from '../common/short-path.ts'
 import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { type Client, infoOf, withSocket } from './connect.ts'
@@ -29,7 +30,7 @@ export interface ScratchOptions {
 }
 
 export const rdbOf = (dir: string): string => join(dir, 'dump.rdb')
-export const socketOf = (dir: string): string => join(dir, 'redis.sock')
+export const socketOf = (dir: string): string => join(shortPath(dir), 'redis.sock')
 const confOf = (dir: string): string => join(dir, 'redis.conf')
 const logOf = (dir: string): string => join(dir, 'redis.log')
 
@@ -42,15 +43,7 @@ export async function makeScratch(dir: string): Promise<void> {
 /** Starts it; resolves once the RDB is loaded. Throws PROCESS_FAILED with the end of its log where it does not load. */
 export async function startScratch(options: ScratchOptions): Promise<void> {
   const { dir, config, tied = false, signal } = options
-  if (Buffer.byteLength(socketOf(dir)) > 107)
-    throw new HoldfastError(
-      'CONFIG_INVALID',
-      `Cannot start a Redis server: the path of its socket is longer than 107 bytes: ${socketOf(dir)}`,
-      {
-        object: dir,
-        next: 'choose a shorter scratchDir',
-      },
-    )
+  await linkShortPath(dir)
   await writeFile(confOf(dir), configuration(options).join('\n'), { mode: 0o600 })
   const command = { program: config.programs.server, args: [confOf(dir)], cwd: dir }
   if (tied) await startDaemon(command, { logFile: logOf(dir), signal })
@@ -60,6 +53,7 @@ export async function startScratch(options: ScratchOptions): Promise<void> {
 
 /** Starts it again as it was, if it does not run. */
 export async function resumeScratch(config: ScratchOptions['config'], dir: string, signal?: AbortSignal): Promise<void> {
+  await linkShortPath(dir)
   if ((await processesIn(dir)).length === 0)
     await run({ program: config.programs.server, args: [confOf(dir), '--daemonize', 'yes'], cwd: dir }, { signal })
   await awaitLoaded(dir, signal)

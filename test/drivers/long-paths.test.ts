@@ -1,0 +1,68 @@
+/** A restored instance in a folder whose path is longer than that of a socket may be, as on a Kubernetes volume. */
+import { existsSync } from 'node:fs'
+import { lstat, rm, symlink } from 'node:fs/promises'
+import { join } from 'node:path'
+import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
+import { POSTGRES_BIN, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { shortPath } from '../../src/drivers/common/short-path.ts'
+import { withClient } from '../../src/drivers/postgres-common/connect.ts'
+import {
+  destroyInstance,
+  makeScratchFolder,
+  postgresUser,
+  socketDirOf,
+  startInstance,
+  stopInstance,
+} from '../../src/drivers/postgres-common/instance.ts'
+import { makeScratch, resumeScratch, startScratch, withScratch } from '../../src/drivers/redis/scratch.ts'
+import { run } from '../../src/process/run.ts'
+import { REDIS_PROGRAMS } from '../support/redis.ts'
+
+let root: string
+let dir: string
+beforeEach(async () => {
+  root = await reachableFolder('hf-long-')
+  dir = join(root, 'volume-'.repeat(20))
+})
+afterEach(async () => {
+  await destroyInstance(dir)
+  await rm(root, { recursive: true })
+})
+const redis = () => ({ programs: REDIS_PROGRAMS(), modules: [] })
+
+it('PostgreSQL answers there, also after a reboot emptied /tmp, and leaves no link', async () => {
+  const instance = { dataDir: join(dir, 'data'), binDir: POSTGRES_BIN }
+  await makeScratchFolder(dir)
+  await run({
+    program: join(instance.binDir, 'initdb'),
+    args: ['-N', '-U', 'postgres', instance.dataDir],
+    user: postgresUser(undefined),
+    cwd: dir,
+  })
+  await startInstance(instance)
+  await stopInstance(instance)
+  await rm(shortPath(dir))
+  await startInstance(instance)
+  const { rows } = await withClient(`host=${socketDirOf(dir)} user=postgres dbname=postgres`, {}, (client) =>
+    client.query('show data_directory'),
+  )
+  expect(rows).toEqual([{ data_directory: instance.dataDir }])
+  await destroyInstance(dir)
+  await expect(lstat(shortPath(dir))).rejects.toMatchObject({ code: 'ENOENT' })
+})
+
+it('Redis answers there, also after /tmp was cleaned', async () => {
+  await makeScratch(dir)
+  await startScratch({ config: redis(), dir, databases: 1 })
+  await rm(shortPath(dir))
+  await resumeScratch(redis(), dir)
+  expect(await withScratch(dir, (client) => client.ping())).toBe('PONG')
+})
+
+it('a link that leads elsewhere is neither followed nor deleted', async () => {
+  await symlink(root, shortPath(dir))
+  onTestFinished(() => rm(shortPath(dir)))
+  await makeScratch(dir)
+  await expect(startScratch({ config: redis(), dir, databases: 1 })).rejects.toMatchObject({ code: 'CONFIG_INVALID' })
+  expect(existsSync(shortPath(dir))).toBe(true)
+})
