@@ -37,7 +37,7 @@ export function createSink(options: SinkOptions): ArtifactSink {
   async function store({ part, role, required, stages, stdin, onSaid }: Stored): Promise<Artifact> {
     const key = `${options.prefix}${part}${suffix}`
     const signal = options.signal ? { signal: options.signal } : {}
-    const chain = startChain([...stages, ...packing(options)], { ...signal, ...(stdin && { stdin }) })
+    const chain = startChain(packed(stages, options), { ...signal, ...(stdin && { stdin }) })
     try {
       // The chain's stream ends only after every program exited 0: a dump that was killed never completes an upload.
       const stored = await uploadStream(options.store, key, chain.stdout, {
@@ -103,9 +103,16 @@ async function* counted(stream: Readable, content: Content): AsyncGenerator<Buff
   }
 }
 
-/** What follows the source's own programs; the content checksum of zstd's frames is on by default. */
-function packing({ recipients, compressionLevel = 3 }: SinkOptions): Command[] {
-  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c'] }
+/** The source's own programs and what follows them; the content checksum of zstd's frames is on by default. */
+function packed(stages: Command[], { recipients, compressionLevel = 3 }: SinkOptions): Command[] {
+  const file = printedFile(stages)
+  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
-  return recipients.length > 0 ? [zstd, age] : [zstd]
+  return [...(file ? [] : stages), zstd, ...(recipients.length > 0 ? [age] : [])]
+}
+
+/** Of `cat /some/file` alone. zstd reads it itself, which saves a process and two copies of every byte. */
+function printedFile([first, ...more]: Command[]): string | undefined {
+  const isPlain = first?.program === 'cat' && more.length === 0 && first.args.length === 1 && first.user === undefined
+  return isPlain && first.args[0]?.startsWith('/') ? first.args[0] : undefined
 }

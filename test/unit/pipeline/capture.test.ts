@@ -117,6 +117,13 @@ describe('what is stored', () => {
 })
 
 describe('an upload that must not be', () => {
+  it.each(['missing', '.'])('of a file that cannot be read (%s) leaves no object', async (name) => {
+    const store = createMemoryStore()
+    const storing = sinkOn(store).store(part([{ program: 'cat', args: [join(dir, name)] }]))
+    await expect(storing).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    expect(await leftIn(store)).toEqual({ objects: [], uploads: [] })
+  })
+
   it('whose first program failed after its output leaves no object and no upload', async () => {
     const store = createMemoryStore()
     const failing = sinkOn(store, { firstPartBytes: 64 * 1024 }).store(part([shell('head -c 3M /dev/urandom; exit 3')]))
