@@ -52,8 +52,8 @@ export async function takeFiles(taking: Taking, { id, base, baseSource }: Captur
   }
 }
 
-/** The server says what is missing of its summaries of the log, or that the backup is of another cluster. */
-const CANNOT_BUILD = /WAL summar|summarize_wal|system identifier|required to summarize|incremental/i
+/** The server says what is missing of its summaries of the log, or that the backup is of another cluster; or it is older than 17. */
+const CANNOT_BUILD = /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
 
 const reasonIn = (error: unknown): string => /ERROR: +(.*)/.exec(messageOf(error))?.[1] ?? messageOf(error).split('\n')[0] ?? ''
 
