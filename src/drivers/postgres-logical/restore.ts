@@ -17,6 +17,9 @@ import { allowCron, hasCron } from './pg-cron.ts'
 import type { ReadySource } from './programs.ts'
 import { shareOf } from './rows-of.ts'
 
+/** Small, so that the files of the log are used again: they share the disk with the restored database. */
+const WAL_MB = 256
+
 /** Made for one load and one look: what protects against a crash only costs time. */
 export const LOAD_SETTINGS = {
   fsync: 'off',
@@ -27,7 +30,9 @@ export const LOAD_SETTINGS = {
   autovacuum: 'off',
   shared_buffers: '128MB',
   maintenance_work_mem: '128MB',
-  max_wal_size: '4GB',
+  max_wal_size: `${WAL_MB}MB`,
+  wal_init_zero: 'off',
+  checkpoint_warning: '0',
 }
 const SCRATCH_SETTINGS = {
   ...LOAD_SETTINGS,
@@ -127,10 +132,11 @@ async function removeDump(dump: string): Promise<void> {
   await run({ program: 'rm', args: ['-rf', '--', dump] })
 }
 
-/** The database with its indexes, and the dump's file beside it while it is read. */
+/** The database with its indexes, its log, and the dump's file beside it while it is read. */
 async function requireSpace(dir: string, manifest: Manifest, share: number): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
-  const need = Math.ceil((recordedIn(manifest).database.bytes * 1.1 + manifest.sizeBytes) * share)
+  const database = recordedIn(manifest).database.bytes * share
+  const need = Math.ceil(database * 1.1 + Math.min(database, WAL_MB * 1024 ** 2) + manifest.sizeBytes * share)
   if (bavail * bsize >= need) return
   throw new HoldfastError(
     'SPACE_SHORT',
