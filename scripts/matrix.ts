@@ -1,6 +1,6 @@
 /**
  * `npm run matrix`: the quickstart and a restore in place with each PostgreSQL that can be had here. Goes on after a failure, and
- * writes into docs/sources.md what was tested on what. `npm run matrix -- 17 18` is for some versions only. `--today` is for
+ * writes into the README what was tested on what. `npm run matrix -- 17 18` is for some versions only. `--today` is for
  * continuous integration: each day the next version, nothing is written, and a version that cannot be installed is skipped.
  */
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
@@ -17,7 +17,7 @@ import { findProgram } from './toolbox/find.ts'
 import { POSTGRES_BIN, postgresBin, type PostgresVersion, reachableFolder } from './toolbox/postgres.ts'
 import { PAIR, PROGRAMS } from './toolbox/programs.ts'
 
-const PAGE = join(import.meta.dirname, '../docs/sources.md')
+const PAGE = join(import.meta.dirname, '../README.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
 const TABLE = /(<!-- written by npm run matrix -->\n)([\s\S]*?)(<!-- end -->)/
 /** Steps of the quickstart, as the table calls them. */

@@ -17,7 +17,7 @@ import { crashAndFailOver } from './steps-failover.ts'
 import { everySource, restoreInPlace } from './steps-sources.ts'
 import { SAMPLES } from '../sources/samples.ts'
 
-const USAGE = 'npm run quickstart [-- --all] [--keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place]'
+const USAGE = 'npm run quickstart [-- --all] [--[no-]keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place]'
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(4)} s  ${line}\n`)
 
@@ -36,9 +36,11 @@ process.exit(await main())
 
 async function main(): Promise<number> {
   const { values } = parseArgs({
+    allowNegative: true,
     options: {
       all: { type: 'boolean', default: false },
-      keep: { type: 'boolean', default: false },
+      // A person wants to open the page at the end; a script wants the end.
+      keep: { type: 'boolean', default: process.stdin.isTTY === true && process.stdout.isTTY === true },
       until: { type: 'string', default: '99' },
       scale: { type: 'string', default: '20' },
       json: { type: 'string' },
@@ -84,15 +86,17 @@ async function main(): Promise<number> {
     },
     onPage: (stack, url) => {
       lookAround = async () => {
+        say(`To back up, restore and fail over on the page, sign in with this token: ${await signInToken(stack)}`)
         say(`Everything stays up until you press Ctrl-C. Look around at ${url}`)
-        say(`Sign in there with this token to back up, restore and fail over: ${await signInToken(stack)}`)
       }
     },
   })
   whole.catch(() => {})
+  let wasKept = false
   try {
     await Promise.race([whole, interrupted])
     if (values.keep && !abort.signal.aborted) {
+      wasKept = true
       await lookAround?.()
       await interrupted.catch(() => {})
     }
@@ -113,7 +117,7 @@ async function main(): Promise<number> {
     `\n${table(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To look around at the end: npm run quickstart -- --keep'}` : `Failed:\n- ${wrong.join('\n- ')}`}\n`,
   )
   if (values.json) await writeFile(values.json, `${JSON.stringify(report, null, 2)}\n`)
-  return abort.signal.aborted && !values.keep ? 130 : report.ok ? 0 : 1
+  return abort.signal.aborted && !wasKept ? 130 : report.ok ? 0 : 1
 }
 
 interface Run {
