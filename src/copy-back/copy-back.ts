@@ -8,9 +8,10 @@ import { addForeignKeys } from './foreign-keys.ts'
 import { type Naming, planFor, requireOwner } from './plan.ts'
 import type { Databases } from './preview.ts'
 import { committedResult, writeReceipt } from './receipt.ts'
-import { stageRows } from './rows.ts'
+import { type RowsToCopy, rowsToCopy, type StagedRows, stageRows } from './rows.ts'
 import { advanceSequences } from './sequences.ts'
 import { asSuperuser, type Sessions, valuesOf, withLive, withRestored } from './sessions.ts'
+import { requireSpace } from './space.ts'
 import { findTable, type Table } from './tables.ts'
 import { type Copied, INTO, type Prepared, writeTables } from './write.ts'
 
@@ -68,8 +69,7 @@ async function write(sessions: Sessions, tables: readonly Table[], order: CopyBa
   const { live } = sessions
   const { triggers } = order
   const [isSuperuser = false] = await valuesOf<boolean>(live, `select current_setting('is_superuser') = 'on'`)
-  if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
-  const all: Prepared[] = []
+  const planned: (Omit<Prepared, 'rows'> & { wanted: RowsToCopy[] })[] = []
   for (const table of tables) {
     const plan = await planFor(live, table, order)
     await requireOwner(live, plan)
@@ -78,7 +78,17 @@ async function write(sessions: Sessions, tables: readonly Table[], order: CopyBa
         object: table.name,
         next: `leave --no-triggers out. ${INTO}`,
       })
-    all.push({ plan, ...(await definitionsFor(sessions, plan, order)), rows: await stageRows(sessions, plan) })
+    planned.push({ plan, ...(await definitionsFor(sessions, plan, order)), wanted: await rowsToCopy(sessions, plan) })
+  }
+  const everything = planned.flatMap(({ wanted }) => wanted)
+  if (isSuperuser) await requireSpace(sessions, everything)
+  // Until here the live database was only read.
+  if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
+  const all: Prepared[] = []
+  for (const { wanted, ...table } of planned) {
+    const rows: StagedRows[] = []
+    for (const one of wanted) rows.push(await stageRows(sessions, one))
+    all.push({ ...table, rows })
   }
   for (const { plan } of all) await advanceSequences(sessions, plan)
   const beforeCommit = async (copied: Copied) => {

@@ -3,7 +3,7 @@ import { HoldfastError } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { withTablesOnly } from '../drivers/postgres-common/session.ts'
 import { within63 } from '../drivers/postgres-common/sql.ts'
-import { asText, type Sessions, transfer, valuesOf } from './sessions.ts'
+import { asText, type Sessions, transfer, uniqueName, valuesOf } from './sessions.ts'
 import { findTable, type Table } from './tables.ts'
 
 /** `table` is the restored one; `target` names the live table that gets rows. */
@@ -55,16 +55,17 @@ async function typedName(live: Client, { schema }: Table, into: string): Promise
 
 /**
  * Compares on the restored instance, so that the live table is only read, once. Gives SQL after FROM for the restored rows `t`
- * that the live table lacks, and for those that it has with other values. Both hold until the next comparison.
+ * that the live table lacks, and for those that it has with other values. Both hold until the session ends.
  */
 export async function compareRows({ restored, live }: Sessions, { table, existing, key }: MergePlan) {
   // Reading a virtual column would run its owner's expression.
   const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
   const digest = `hashtextextended(${asText(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
-  await restored.query('drop table if exists pg_temp.live_rows; create temporary table live_rows (key text collate "C", digest int8)')
-  await withTablesOnly(live, () => transfer(live, `select ${asText(key)}, ${digest} from ${table.name} t`, restored, 'pg_temp.live_rows'))
-  await restored.query('analyze pg_temp.live_rows')
-  const sameKey = `select from pg_temp.live_rows l where l.key = ${asText(key)}`
+  const liveRows = `pg_temp.${uniqueName()}`
+  await restored.query(`create temporary table ${liveRows} (key text collate "C", digest int8)`)
+  await withTablesOnly(live, () => transfer(live, `select ${asText(key)}, ${digest} from ${table.name} t`, restored, liveRows))
+  await restored.query(`analyze ${liveRows}`)
+  const sameKey = `select from ${liveRows} l where l.key = ${asText(key)}`
   return {
     missing: `${table.name} t where not exists (${sameKey})`,
     changed: `${table.name} t where exists (${sameKey} and l.digest <> ${digest})`,

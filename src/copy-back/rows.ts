@@ -11,22 +11,28 @@ export interface StagedRows {
   insert: string
 }
 
+export interface RowsToCopy {
+  /** SQL for the restored instance, which calls a row `t`. */
+  from: string
+  to: Table
+  isMerged?: boolean
+}
+
 /** One for each live table that gets rows. */
-export async function stageRows(sessions: Sessions, plan: Plan): Promise<StagedRows[]> {
+export async function rowsToCopy(sessions: Sessions, plan: Plan): Promise<RowsToCopy[]> {
   const { table, target } = plan
-  if (plan.way === 'new table') return [await stage(sessions, `${table.name} t`, { ...table, name: target })]
+  if (plan.way === 'new table') return [{ from: `${table.name} t`, to: { ...table, name: target } }]
   if (plan.way === 'merge') {
     const columns = writable(plan.existing).filter(({ name }) => table.columns.some((column) => column.name === name))
     const { missing, changed } = await compareRows(sessions, plan)
     await refuseReusedKeys(sessions, plan, changed)
-    const staged = await stage(sessions, missing, { ...plan.existing, columns })
-    return [{ ...staged, insert: `${staged.insert} on conflict do nothing` }]
+    return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true }]
   }
-  const all: StagedRows[] = []
+  const all: RowsToCopy[] = []
   // PostgreSQL routes rows to partitions, but not to tables that inherit.
   for (const name of table.isPartitioned ? [table.name] : table.tree) {
     const one = await findTable(sessions.restored, name)
-    if (one) all.push(await stage(sessions, `${one.isPartitioned ? '' : 'only '}${name} t`, { ...table, name, columns: writable(one) }))
+    if (one) all.push({ from: `${one.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: writable(one) } })
   }
   return all
 }
@@ -34,7 +40,8 @@ export async function stageRows(sessions: Sessions, plan: Plan): Promise<StagedR
 const writable = ({ columns }: Table): Column[] => columns.filter(({ isGenerated }) => !isGenerated)
 
 /** As text: turning it into values runs the checks of domains, which waits until the owner does it. */
-async function stage({ restored, live }: Sessions, from: string, { name, columns, bareOwner }: Table): Promise<StagedRows> {
+export async function stageRows({ restored, live }: Sessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
+  const { name, columns, bareOwner } = to
   const lines = `pg_temp.${uniqueName()}`
   const names = columns.map((column) => column.name)
   await live.query(`create table ${lines} (line text); grant select on ${lines} to ${identifier(bareOwner)};
@@ -43,6 +50,6 @@ async function stage({ restored, live }: Sessions, from: string, { name, columns
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
   return {
     count,
-    insert: `insert into ${name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}`,
+    insert: `insert into ${name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
   }
 }

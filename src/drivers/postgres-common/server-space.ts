@@ -1,7 +1,7 @@
 /** Free space where a server keeps its data, asked of the server itself: it may be on another machine. */
 import { HoldfastError } from '../../core/errors.ts'
-import type { Client } from '../postgres-common/connect.ts'
-import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
+import type { Client } from './connect.ts'
+import { NO_EVENT_TRIGGERS } from './session.ts'
 
 interface Place {
   /** Of a tablespace, as the server sees it from its data directory. */
@@ -38,6 +38,11 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
       { object: short.name, details: { free: short.free, need } },
     )
   }
+}
+
+/** Free bytes in the tablespace of the session's database. Needs a superuser, and resets `session_replication_role`. */
+export async function databaseSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
+  return (await byDisk(client, (await placesOf(client, 0)).slice(0, 1)))[0]?.[0]
 }
 
 /** The tablespace of the database first. What its tables have in others is known by the last statistics: to measure them takes locks. */
