@@ -1,12 +1,14 @@
 /** What a server refuses of a good dump: it is named, and everything else is there. */
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { hash } from 'node:crypto'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { ArtifactSource, LiveRestore } from '../../src/drivers/driver.ts'
-import type { Artifact } from '../../src/core/records.ts'
-import { formatConnection, parseConnection } from '../../src/drivers/postgres-common/connect.ts'
+import type { Artifact, Content } from '../../src/core/records.ts'
+import { formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
 import { restoreGlobals } from '../../src/drivers/postgres-logical/globals.ts'
-import { contextFor, failures } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, roundTrip, source } from '../support/logical-cases.ts'
+import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
+import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
 
 beforeAll(openLogicalCases)
 afterAll(closeLogicalCases)
@@ -18,7 +20,8 @@ describe('what comes back of a good dump', () => {
       `create extension unaccent; create function plain(text) returns text language sql immutable as 'select unaccent($1)';
        create table names (n text, p text generated always as (plain(n)) stored); insert into names values ('Zoë');
        create function most() returns int language sql immutable as 'select 10';
-       create table small (n int constraint few check (n < most())); insert into small values (3), (9);
+       create table small (n int constraint "a, b" check (n > 0) constraint few check (case when n > 0 then n < most() end) check (n <> 4));
+       comment on constraint few on small is 'it''s kept'; insert into small values (3), (9);
        create or replace function most() returns int language sql immutable as 'select 5'`,
       'lived',
     )
@@ -29,7 +32,7 @@ describe('what comes back of a good dump', () => {
     )
     expect(rows).toEqual([{ name: 'Zoe', small: 2 }])
     expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
-    expect(failures(assertions).map(({ name }) => name)).toEqual(['definitions'])
+    expect(failures(assertions)).toEqual([])
 
     const live = driver.live as LiveRestore
     const { oid } = await live.restoreAside(contextFor(), manifest, source())
@@ -103,4 +106,32 @@ it('what a restore would lack is said before the first backup', async () => {
     expect.stringContaining('alter role "dumper" set lo_compat_privileges'),
   ])
   expect(wrong).toContainEqual(['left out', false, expect.stringContaining('public.kept refers to public.left_out'), expect.any(String)])
+})
+
+it('a check that differs fails a verification and an equal one passes, also for points that have it in the digest of its table', async () => {
+  await cluster.query('create database checked')
+  await cluster.query('create table t (n int constraint few check (n < 5))', 'checked')
+  const driver = driverOf({}, cluster.connection('checked'))
+  const manifest = await takePoint(driver, repository, nextRequest())
+  const digest = (...parts: string[]) => hash('sha256', JSON.stringify(parts))
+  const table = digest(
+    'TABLE',
+    'public',
+    't',
+    cluster.user,
+    'CREATE TABLE public.t (\n    n integer,\n    CONSTRAINT few CHECK ((n < 5))\n);',
+  )
+  const older = { ...manifest, content: { ...(manifest.content as Content), schema: digest(table) } }
+  const dir = join(root, 'checked')
+  onTestFinished(() => driver.destroy({ dir }))
+  for (const point of [manifest, older]) {
+    const { target } = await driver.restore(contextFor(), point, source(), { dir })
+    const failedWith = async (check: string) => {
+      const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
+      await withClient(target.connection, {}, (client) => client.query(sql))
+      return failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] })).map(({ name }) => name)
+    }
+    expect(await failedWith('n < 6')).toEqual(['definitions'])
+    expect(await failedWith('n < 5')).toEqual([])
+  }
 })

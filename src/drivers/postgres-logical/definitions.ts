@@ -6,6 +6,8 @@ import type { Entry } from './archive-head.ts'
 export interface Definitions {
   /** SHA-256, the same after a dump and a restore; empty where the archive has rows only. */
   schema: string
+  /** As older recovery points have it: with CHECK constraints where pg_dump prints them. */
+  formerSchema: string
   /** Where each stands, by its name in SQL. */
   sequences: Record<string, { last: string; called: boolean }>
   /** By how much each moves: part of its definition. */
@@ -15,15 +17,38 @@ export interface Definitions {
 }
 
 export function definitionsOf(entries: readonly Entry[]): Definitions {
-  const statements = entries
-    .filter(isDefinition)
-    .map(({ kind, schema, name, owner, sql }) => digestOf([kind, schema, name, owner, normalised(sql, kind === 'TABLE' && HEIR.test(sql))]))
+  const defined = entries.filter(isDefinition)
   return {
-    schema: statements.length === 0 ? '' : digestOf(statements.sort()),
+    schema: schemaOf(defined.flatMap(withChecksApart)),
+    formerSchema: schemaOf(defined),
     sequences: sequencesOf(entries),
     increments: incrementsOf(entries),
     heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && HEIR.exec(sql)?.[1]) || []),
   }
+}
+
+type Definition = Pick<Entry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
+
+function schemaOf(definitions: readonly Definition[]): string {
+  const statements = definitions.map(({ kind, schema, name, owner, sql }) =>
+    digestOf([kind, schema, name, owner, normalised(sql, kind === 'TABLE' && HEIR.test(sql))]),
+  )
+  return statements.length === 0 ? '' : digestOf(statements.sort())
+}
+
+const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
+const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
+
+/** A check that old rows violate comes back NOT VALID, and pg_dump then prints it after its table instead of inside. */
+function withChecksApart(definition: Definition): Definition[] {
+  const { kind, sql } = definition
+  const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
+  const added = kind === 'CHECK CONSTRAINT' && CHECK_ADDED.exec(sql)
+  if (added) return [check(added.slice(1))]
+  const table = kind === 'TABLE' && /^CREATE (?:UNLOGGED )?TABLE (.+) \($/m.exec(sql)?.[1]
+  if (!table) return [definition]
+  const inside = [...sql.matchAll(CHECK_INSIDE)].map(([, text]) => check([table, text]))
+  return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
 }
 
 const digestOf = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')

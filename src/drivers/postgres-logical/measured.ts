@@ -50,9 +50,11 @@ const LONGEST_MS = 24 * 3_600_000
 
 export const measuredIn = async (file: string): Promise<Measured> => JSON.parse(await readFile(file, 'utf8')) as Measured
 
-/** Dumps to nowhere; gives what the dump held. */
-export const measureDump = async (dump: Command, signal: AbortSignal): Promise<Content> =>
-  contentFrom([await printedBy<Measured>([dump, programOf('only')], signal)])
+/** Dumps to nowhere; gives what the dump held, with the digest of definitions in the form that `expected` has. */
+export async function measureDump(dump: Command, expected: Content, signal: AbortSignal): Promise<Content> {
+  const found = await printedBy<Measured>([dump, programOf('only')], signal)
+  return contentFrom([found.formerSchema === expected.schema ? { ...found, schema: found.formerSchema } : found])
+}
 
 /** Of rows that a program writes as COPY does. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>

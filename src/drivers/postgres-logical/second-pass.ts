@@ -124,8 +124,9 @@ async function withoutChecks(
   const table = sqlNameOf(entry)
   return withClient(connection, { database }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    const { rows: checks } = await client.query<{ name: string; definition: string }>(
-      `select pg_catalog.quote_ident(conname) as name, pg_catalog.pg_get_constraintdef(oid) as definition
+    const { rows: checks } = await client.query<{ name: string; definition: string; comment: string }>(
+      `select pg_catalog.quote_ident(conname) as name, pg_catalog.pg_get_constraintdef(oid) as definition,
+         pg_catalog.quote_nullable(pg_catalog.obj_description(oid, 'pg_constraint')) as comment
        from pg_catalog.pg_constraint where conrelid = $1::pg_catalog.regclass and contype = 'c' and coninhcount = 0`,
       [table],
     )
@@ -135,6 +136,7 @@ async function withoutChecks(
     for (const check of checks) {
       const valid = /NOT VALID$/.test(check.definition)
       await client.query(`alter table ${table} add constraint ${check.name} ${check.definition}${valid ? '' : ' NOT VALID'}`)
+      await client.query(`comment on constraint ${check.name} on ${table} is ${check.comment}`)
       const failure = valid ? undefined : await tried(client, withUsersPath(`alter table ${table} validate constraint ${check.name}`))
       if (failure !== undefined) warnings.push(`${check.name} is NOT VALID, because rows of the source violate it: ${failure}`)
     }

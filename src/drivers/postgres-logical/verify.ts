@@ -139,7 +139,7 @@ async function compareDumps(
     lockWaitMs: 60_000,
     snapshot,
   }
-  const actual = await measureDump(archiveCommand('database', options), signal)
+  const actual = await measureDump(archiveCommand('database', options), expected, signal)
   for (const [name, { columns }] of Object.entries(expected.tables)) {
     const table = actual.tables[name]
     if (columns === undefined || table?.columns === undefined || table.columns === columns) continue
