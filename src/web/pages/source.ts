@@ -23,11 +23,12 @@ export function sourcePage(overview: Overview, source: SourceOverview, act: Act)
 }
 
 /** Buttons for who may press them, else the commands. */
-function toDo({ source, newest }: SourceOverview, act: Act): string {
+function toDo({ source, newest, problem }: SourceOverview, act: Act): string {
   const backUp = startForm(act, 'backup', 'Back up now', { source })
   if (backUp === '')
     return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(command)}</p>`
   const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
-  return html`<div class="actions">!${restore}!${backUp}!${verify}</div>`
+  // The problem above has that button already.
+  return html`<div class="actions">!${restore}!${problem?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
 }
