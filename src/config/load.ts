@@ -30,7 +30,8 @@ export async function loadConfig(path: string): Promise<Config> {
   }
   const { config, placed } = read(text, path)
   const folder = dirname(resolve(path))
-  const stray = await strayPaths(config, folder)
+  // A default is nobody's mistake.
+  const stray = await strayPaths(config, folder, (one) => text.includes(one))
   if (stray.length > 0) throw invalid(path, placed(stray))
   return withWholePaths(config, folder)
 }

@@ -14,10 +14,10 @@ const NAMES = ['publicKeys', 'env', 'config']
 export const withWholePaths = (config: Config, folder: string): Config => mapPaths(config, (path) => resolve(folder, path)) as Config
 
 /** Paths that lead somewhere from where the program was started, and nowhere from the folder of the configuration. */
-export async function strayPaths(config: Config, folder: string): Promise<Problem[]> {
+export async function strayPaths(config: Config, folder: string, isWritten: (path: string) => boolean): Promise<Problem[]> {
   const found: { at: Path; path: string }[] = []
   mapPaths(config, (path, at) => {
-    found.push({ at, path })
+    if (isWritten(path)) found.push({ at, path })
     return path
   })
   const problems = await Promise.all(

@@ -69,3 +69,8 @@ it('a path that leads somewhere only from where the program was started is refus
     message: expect.stringMatching(`there is no ${home}/signing.pem.*did you mean ${elsewhere}/signing.pem`),
   })
 })
+
+it('a default path is not refused for a file of that name where the program was started', async () => {
+  await writeFile(join(elsewhere, 'tokens.json'), '{}')
+  expect((await load()).access.tokensFile).toBe(join(home, 'tokens.json'))
+})
