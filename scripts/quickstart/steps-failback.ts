@@ -39,5 +39,5 @@ export async function failBack(session: Session): Promise<string> {
   if (slots[0]?.['active'] !== true) throw new Error(`the slot ${stack.pair.slot} is not in use on the primary`)
   if (!result.backup) throw new Error('the new timeline has no backup')
   report.backups.push({ source: 'shop', id: result.backup, driver: 'postgres-physical', storedBytes: 0, seconds: 0 })
-  return `${result.method}; lost ${lost.length} of ${acknowledged.size} acknowledged writes; ${report.failover?.reportedLost ?? 0} rows exported; backup ${result.backup}`
+  return `${result.method}; this switch lost ${lost.length} of ${acknowledged.size} acknowledged writes; the ${report.failover?.reportedLost ?? 0} that the crash left behind are exported; backup ${result.backup}`
 }

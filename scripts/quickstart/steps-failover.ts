@@ -62,7 +62,7 @@ export async function crashAndFailOver(session: Session): Promise<string> {
     unknown: told.unknown.size,
     fenceProven: result.fenceProven,
   }
-  return `RTO ${result.rtoSeconds.toFixed(1)} s, lost ${lost.length} acknowledged writes (${result.loss.text}), ${writesAgain} writes on the new primary`
+  return `RTO ${result.rtoSeconds.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
 }
 
 /** Kills the server with its log out of reach; gives the moment. */

@@ -79,10 +79,15 @@ const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string
 function momentPart(source: string, { windows, gaps }: Windows, act: Act): string {
   const whole = windows.filter(({ alone }) => !alone)
   if (whole.length === 0) return ''
-  const lines = whole.map(({ from, to }) => html`<li>${moment(from.time, 'seconds')} to ${moment(to.time, 'seconds')}</li>`)
+  const isForked = new Set(whole.map((window) => window.timeline)).size > 1
+  const lines = whole.map(
+    ({ from, to, timeline: number }) =>
+      html`<li>${moment(from.time, 'seconds')} to ${moment(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
+  )
   const missing = gaps.filter(({ expired }) => !expired).length
   const when = field('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
   return html`<h2>Restore any moment</h2><section class="card"><p>To a new instance. The live system is not touched. Every moment of these can be restored:</p><ul>!${lines}</ul>
+!${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
 !${missing === 0 ? '' : html`<p class="problem">The log has ${plural(missing, 'gap')}. Moments in a gap cannot be restored.</p>`}
 !${startForm(act, 'pointInTimeRecovery', 'Restore this moment', { source }, when + tablesField())}</section>`
 }

@@ -24,7 +24,7 @@ export function sourceFigures(source: SourceOverview, now: number): string {
 /** The value with its objective. */
 function beside(value: string, objective: number | undefined, isMissed: boolean): string {
   if (objective === undefined) return value
-  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(max ${span(objective)})</span>`
+  return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${span(objective)})</span>`
 }
 
 /** With a button for who may press it, else with the command. */
