@@ -71,6 +71,8 @@ export type Snapshot = Readonly<Record<string, string | number | boolean>>
 export interface ArtifactSink {
   /** Resolves once the object is stored whole, which is only after every stage exited 0; `onSaid` is told what they said nevertheless. */
   store(part: { part: string; role: string; required: boolean; stages: Command[]; onSaid?(text: string): void }): Promise<Artifact>
+  /** A file that the worker may read. zstd reads it itself, and its content is not digested. */
+  storeFile(part: { part: string; role: string; required: boolean; file: string }): Promise<Artifact>
   /** A stream that this process reads, like a file or an answer; its content is digested as well. An error of it stores nothing. */
   storeStream(part: { part: string; role: string; required: boolean; stream: Readable }): Promise<Artifact>
   storeBytes(part: { part: string; role: string; required: boolean; bytes: Buffer }): Promise<Artifact>

@@ -28,16 +28,16 @@ export interface SinkOptions {
 }
 
 type Part = Pick<Artifact, 'part' | 'role' | 'required'>
-type Stored = Part & { stages: Command[]; stdin?: Readable; onSaid?(text: string): void }
+type Stored = Part & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
 
 export function createSink(options: SinkOptions): ArtifactSink {
   const encryption = options.recipients.length > 0 ? 'age' : 'none'
   const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
 
-  async function store({ part, role, required, stages, stdin, onSaid }: Stored): Promise<Artifact> {
+  async function store({ part, role, required, stages, stdin, file, onSaid }: Stored): Promise<Artifact> {
     const key = `${options.prefix}${part}${suffix}`
     const signal = options.signal ? { signal: options.signal } : {}
-    const chain = startChain(packed(stages, options), { ...signal, ...(stdin && { stdin }) })
+    const chain = startChain([...stages, ...packing(options, file)], { ...signal, ...(stdin && { stdin }) })
     try {
       // The chain's stream ends only after every program exited 0: a dump that was killed never completes an upload.
       const stored = await uploadStream(options.store, key, chain.stdout, {
@@ -67,6 +67,7 @@ export function createSink(options: SinkOptions): ArtifactSink {
 
   return {
     store,
+    storeFile: (part) => store({ ...part, stages: [] }),
     async storeStream({ stream, ...part }) {
       const content: Content = { bytes: 0, hasher: new Blake3Hasher() }
       const stdin = Readable.from(counted(stream, content), { objectMode: false })
@@ -103,16 +104,9 @@ async function* counted(stream: Readable, content: Content): AsyncGenerator<Buff
   }
 }
 
-/** The source's own programs and what follows them; the content checksum of zstd's frames is on by default. */
-function packed(stages: Command[], { recipients, compressionLevel = 3 }: SinkOptions): Command[] {
-  const file = printedFile(stages)
-  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', file] : [])] }
+/** What follows the source's own programs, or reads the file; the content checksum of zstd's frames is on by default. */
+function packing({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
+  const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
-  return [...(file ? [] : stages), zstd, ...(recipients.length > 0 ? [age] : [])]
-}
-
-/** Of `cat /some/file` alone. zstd reads it itself, which saves a process and two copies of every byte. */
-function printedFile([first, ...more]: Command[]): string | undefined {
-  const isPlain = first?.program === 'cat' && more.length === 0 && first.args.length === 1 && first.user === undefined
-  return isPlain && first.args[0]?.startsWith('/') ? first.args[0] : undefined
+  return [zstd, ...(recipients.length > 0 ? [age] : [])]
 }

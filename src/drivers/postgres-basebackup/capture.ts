@@ -160,7 +160,7 @@ async function storeLog(
       throw new HoldfastError('ARCHIVE_UNHEALTHY', `the archive ${log.stanza} does not have ${wal}, which the backup needs`, {
         object: wal,
       })
-    stored.push(await sink.store({ part: `wal/${wal}`, role: 'wal', required: true, stages: [{ program: 'cat', args: [file] }] }))
+    stored.push(await sink.storeFile({ part: `wal/${wal}`, role: 'wal', required: true, file }))
     await rm(file)
   }
   return stored

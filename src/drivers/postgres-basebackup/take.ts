@@ -5,6 +5,7 @@ import { fileURLToPath } from 'node:url'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
+import { nodeCommand } from '../../process/compile-cache.ts'
 import type { ArtifactSink, CaptureRequest, DriverContext } from '../driver.ts'
 import { pgEnvironment } from '../postgres-common/words.ts'
 import type { TakenFacts } from './backup-manifest.ts'
@@ -61,7 +62,7 @@ async function take(taking: Taking, id: string, before: Artifact[], manifest?: s
   const { folder, sink } = taking
   const file = join(folder, 'manifest')
   for (const left of [file, `${file}.json`]) await rm(left, { force: true })
-  const keeping: Command = { program: process.execPath, args: [PROGRAM, file] }
+  const keeping = nodeCommand(PROGRAM, [file])
   const warnings: string[] = []
   const part = before.length === 0 ? 'base.tar' : `incremental-${before.length}.tar`
   const onSaid = (text: string) => warnings.push(...text.split('\n').flatMap((line) => /WARNING: +(.*)/.exec(line)?.[1] ?? []))
@@ -72,7 +73,7 @@ async function take(taking: Taking, id: string, before: Artifact[], manifest?: s
   const facts = await readFile(`${file}.json`, 'utf8').catch(() => {
     throw new HoldfastError('INTEGRITY', 'pg_basebackup ended well, but its backup has no manifest', { object: part })
   })
-  const kept = await sink.store({ part: MANIFEST, role: MANIFEST, required: false, stages: [{ program: 'cat', args: [file] }] })
+  const kept = await sink.storeFile({ part: MANIFEST, role: MANIFEST, required: false, file })
   return {
     type: manifest === undefined ? 'full' : 'incremental',
     files: [...before, stored],

@@ -122,8 +122,7 @@ async function storeFiles({ options, sink }: Dumping, folder: string): Promise<A
   const store = async (): Promise<void> => {
     for (let name = names.shift(); name !== undefined; name = names.shift()) {
       const file = join(folder, name)
-      const stages = [{ program: 'cat', args: [file] }]
-      artifacts.push(await sink.store({ part: `directory/${name}`, role: 'directory-entry', required: true, stages }))
+      artifacts.push(await sink.storeFile({ part: `directory/${name}`, role: 'directory-entry', required: true, file }))
       await rm(file)
     }
   }

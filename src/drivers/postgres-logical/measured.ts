@@ -5,6 +5,7 @@ import { fileURLToPath } from 'node:url'
 import type { Content } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
+import { nodeCommand } from '../../process/compile-cache.ts'
 import { until } from '../../process/wait.ts'
 import type { Measured } from './archive.ts'
 import { CUT_SIZES, type CutSizes } from './cut.ts'
@@ -13,7 +14,7 @@ import { CUT_SIZES, type CutSizes } from './cut.ts'
 export const MEASURE = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
-const programOf = (...order: string[]): Command => ({ program: process.execPath, args: [PROGRAM, ...order] })
+const programOf = (...order: string[]): Command => nodeCommand(PROGRAM, order)
 
 /** To be placed behind a pg_dump that writes an archive; `file` is where it leaves what it finds. */
 export const measuring = (file: string): Command => programOf('pass', file)
