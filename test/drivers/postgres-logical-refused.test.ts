@@ -1,5 +1,6 @@
 /** What a server refuses of a good dump: it is named, and everything else is there. */
 import { hash } from 'node:crypto'
+import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
@@ -7,6 +8,9 @@ import type { ArtifactSource, LiveRestore } from '../../src/drivers/driver.ts'
 import type { Artifact, Content } from '../../src/core/records.ts'
 import { formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
 import { restoreGlobals } from '../../src/drivers/postgres-logical/globals.ts'
+import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
+import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
+import { runRestore } from '../../src/drivers/postgres-logical/refused.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
 
@@ -39,6 +43,129 @@ describe('what comes back of a good dump', () => {
     expect((await live.swap(manifest, await live.fingerprint(), oid)).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
   })
 
+  const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
+    create function by_path() returns int language sql immutable as 'select one()'`
+
+  it.each([
+    ['forced', 'row security binds its owner', 'alter table kept enable row level security, force row level security'],
+    ['revoked', 'its owner may not insert', 'revoke insert on kept from revoked'],
+    [
+      'shut',
+      'its owner may not use its schema',
+      'create schema shut; alter table kept set schema shut; create view kept as table shut.kept',
+    ],
+    ['referred', 'a foreign key refers to it', 'create table child (n int references kept); insert into child values (7)'],
+    [
+      'child',
+      'it has a foreign key',
+      'create table up (n int primary key); insert into up values (7); alter table kept add foreign key (n) references up',
+    ],
+  ])('is every row of a table that needs the search path (%s: %s)', async (name, _, sql) => {
+    await cluster.query(`create database ${name}`)
+    await cluster.query(
+      `${BY_PATH}; create role ${name}; create table kept (n int primary key check (by_path() = 1)); insert into kept values (7);
+       alter table kept owner to ${name}; ${sql}`,
+      name,
+    )
+    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection(name)), 'select n from kept')
+    expect([rows, warnings, failures(assertions)]).toEqual([[{ n: 7 }], [], []])
+  })
+
+  it.each([
+    [
+      'partitioned',
+      'create table kept (n int constraint few check (n < most())) partition by list (n); create table k7 partition of kept for values in (7); create table rest partition of kept default',
+    ],
+    ['inherited', 'create table up (n int constraint few check (n < most())); create table kept () inherits (up)'],
+    ['domain', 'create domain little as int constraint few check (value < most()); create table kept (n little)'],
+  ])('is every row that violates a check which is not that of its own table: %s', async (name, sql) => {
+    await cluster.query(`create database ${name}`)
+    const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
+    await cluster.query(`${most(10)}; ${sql}; insert into kept values (7), (9); ${most(5)}`, name)
+    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection(name)), 'select sum(n)::int from kept')
+    expect([rows, warnings]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)]])
+    // pg_dump prints a partition or a domain differently once its check is NOT VALID.
+    expect(failures(assertions).map(({ name }) => name)).toEqual(name === 'inherited' ? [] : ['definitions'])
+  })
+
+  it('is the foreign key of a partitioned table with orphans', async () => {
+    await cluster.query('create database orphans')
+    await cluster.query(
+      `create table up (n int primary key); create table kept (n int references up) partition by list (n);
+       create table rest partition of kept default; set session_replication_role = replica; insert into kept values (7)`,
+      'orphans',
+    )
+    const ask = `select n, conname from kept, pg_constraint where conrelid = 'rest'::regclass`
+    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('orphans')), ask)
+    expect([rows, warnings]).toEqual([[{ n: 7, conname: 'kept_n_fkey' }], [expect.stringMatching(/^kept_n_fkey is NOT VALID/)]])
+  })
+
+  it('is the same from an SQL script, and rows of a missing table are never run as SQL', async () => {
+    await cluster.query('create database scripted')
+    await cluster.query(
+      `${BY_PATH}; create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
+       create table a_lost (note text default gone('')); insert into a_lost values ('create table public.was_run ();');
+       create table kept (n int primary key check (by_path() = 1), m int generated always as (n + by_path()) stored);
+       insert into kept select generate_series(1, 200000); create materialized view total as select count(*)::int as n from kept;
+       create table late (n int check (by_path() = 1)); insert into late values (1); create materialized view seen as table late;
+       create table child (n int references kept); insert into child values (7);
+       create table orphan (n int references kept); set session_replication_role = replica; insert into orphan values (0);
+       update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
+      'scripted',
+    )
+    const { assertions, rows, warnings } = await roundTrip(
+      driverOf({ parts: ['plain', 'globals'] }, cluster.connection('scripted')),
+      `select (table total) as total, (table seen) as seen, to_regclass('public.was_run') as run`,
+    )
+    expect(rows).toEqual([{ total: 200000, seen: 1, run: null }])
+    expect(warnings).toEqual([
+      expect.stringMatching(/^missing: function public\.gone/),
+      expect.stringMatching(/^also missing.* table public\.a_lost/),
+      expect.stringMatching(/^missing: rows of public\.a_lost/),
+      expect.stringMatching(/^orphan_n_fkey is NOT VALID/),
+    ])
+    expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
+  })
+
+  it('is every row of partitions that need the search path and are loaded through their parent', async () => {
+    await cluster.query('create database hashed')
+    await cluster.query(
+      `${BY_PATH}; create type mood as enum ('a', 'b', 'c'); create table moods (mood mood check (by_path() = 1)) partition by hash (mood);
+       create table moods_0 partition of moods for values with (modulus 2, remainder 0);
+       create table moods_1 partition of moods for values with (modulus 2, remainder 1); insert into moods values ('a'), ('b'), ('c')`,
+      'hashed',
+    )
+    const { assertions, warnings } = await roundTrip(driverOf({}, cluster.connection('hashed')), 'select 1')
+    expect([warnings, failures(assertions)]).toEqual([[], []])
+  })
+
+  it('is every row, once, of tables with the same name in several schemas, though one of them is missing', async () => {
+    await cluster.query('create database tenants')
+    const table = (schema: string) =>
+      `create schema ${schema}; create table ${schema}.t (n int check (by_path() = 1)); insert into ${schema}.t values (7);`
+    await cluster.query(
+      `${BY_PATH}; ${['a', 'b', 'c'].map(table).join('')}
+       create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
+       alter table a.t add note text, alter note set default gone(''); update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
+      'tenants',
+    )
+    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('tenants')), 'table b.t union all table c.t')
+    expect(rows).toEqual([{ n: 7 }, { n: 7 }])
+    expect(warnings.join()).toContain('table a.t')
+  })
+
+  it('names the rows that an extension of another version has no table for', async () => {
+    await cluster.query('create database extended')
+    // The source's extension has a table that its script does not make here.
+    await cluster.query(
+      `create extension unaccent; create table rules as select 7 as n; alter extension unaccent add table rules;
+       update pg_extension set extconfig = array['rules'::regclass::oid], extcondition = '{""}' where extname = 'unaccent'`,
+      'extended',
+    )
+    const { warnings } = await roundTrip(driverOf({}, cluster.connection('extended')), 'select 1')
+    expect(warnings).toEqual([expect.stringContaining('missing: rows of public.rules: relation "public.rules" does not exist; ')])
+  })
+
   it('is all but what needs a library that is not there; that is named, and nothing live is replaced', async () => {
     await cluster.query('create database older')
     await cluster.query(
@@ -52,7 +179,9 @@ describe('what comes back of a good dump', () => {
     const { assertions, rows, warnings, manifest } = await roundTrip(driver, 'select n from kept')
     expect(rows).toEqual([{ n: 7 }])
     expect(warnings).toEqual([
-      expect.stringMatching(/^missing: function public\.gone\(.*could not access file "\$libdir\/no_such_library"/),
+      expect.stringMatching(
+        /^missing: function public\.gone\(.*could not access file "\$libdir\/no_such_library".*; install this library /,
+      ),
       expect.stringMatching(/^also missing, because it needs something that is: .*seen/),
     ])
     expect(failures(assertions)).not.toEqual([])
@@ -134,4 +263,29 @@ it('a check that differs fails a verification and an equal one passes, also for 
     expect(await failedWith('n < 6')).toEqual(['definitions'])
     expect(await failedWith('n < 5')).toEqual([])
   }
+})
+
+it('a script of another version is loaded without the settings and notes that this server does not know', async () => {
+  await cluster.query('create database newer')
+  const load = { config: { binDir: POSTGRES_BIN }, connection: cluster.connection('newer'), database: 'newer', dir: root } as ArchiveLoad
+  const loading = async (...lines: string[]) => {
+    await writeFile(join(root, 'script'), lines.join('\n'))
+    return loadScript(load, join(root, 'script'), contextFor().signal)
+  }
+  const warnings = await loading(
+    `SET timezone = 'Asia/Tokyo';`,
+    'SET future_timeout = 0;',
+    `CREATE TABLE public.t AS SELECT current_setting('timezone') AS zone;`,
+    'ALTER TABLE ONLY public.t ALTER COLUMN zone SET (pg_attver=1);',
+  )
+  expect([warnings, await cluster.query('table t', 'newer')]).toEqual([[], [{ zone: 'Asia/Tokyo' }]])
+  // Without the comments of pg_dump nothing says where rows end.
+  await expect(loading('COPY public.none FROM stdin;', 'drop table t;', '\\.')).rejects.toMatchObject({ retryable: false })
+  expect(await cluster.query('table t', 'newer')).toHaveLength(1)
+})
+
+it('an archive that cannot be read is not tried again', async () => {
+  await writeFile(join(root, 'noise'), 'x'.repeat(2000))
+  const command = { program: join(POSTGRES_BIN, 'pg_restore'), args: ['--file=-', join(root, 'noise')] }
+  await expect(runRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
 })

@@ -70,8 +70,8 @@ describe('a dump in pieces', () => {
       (select count(*)::int from pg_policies where tablename = 'notes') as policies`
     const { read, warnings, rows } = await restoreTables(manifest, ['public.notes'], ask)
     expect([warnings, rows]).toEqual([undefined, [{ notes: 8000, remarks: 0, granted: true, policies: 1 }]])
-    const others = manifest.artifacts.filter(({ part, role }) => role === 'archive-data' && !read.has(part))
-    expect(others.length).toBeGreaterThan(0)
+    const blocks = manifest.artifacts.flatMap(({ part, blocks = [] }) => (read.has(part) ? blocks : []))
+    expect(blocks.filter(({ id }) => id !== undefined)).toHaveLength(1)
 
     const days = await restoreTables(
       manifest,
@@ -79,6 +79,12 @@ describe('a dump in pieces', () => {
       'select (select count(*)::int from days) as days, (select count(*)::int from remarks) as remarks',
     )
     expect([days.warnings, days.rows]).toEqual([undefined, [{ days: 50, remarks: 100 }]])
+  })
+
+  it('reads only the file of that table from a dump in the directory format', async () => {
+    const manifest = await takePoint(driverOf({ format: 'directory' }), repository, nextRequest())
+    const { read, rows } = await restoreTables(manifest, ['notes'], 'select count(*)::int from notes')
+    expect([rows, [...read]]).toEqual([[{ count: 8000 }], ['globals', 'directory/toc.dat', expect.stringMatching(/\d\.dat$/)]])
   })
 
   it('stores a table that has not changed only once; after a week it is stored again', async () => {
@@ -147,6 +153,32 @@ describe('a dump in pieces', () => {
     const large = driverOf({}, cluster.connection(database), { cutSizes: { own: 50_000, object: 1_000_000 } })
     const { assertions, warnings, rows } = await roundTrip(large, 'select count(distinct xmin::text)::int as sessions from large')
     expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ sessions }]])
+  })
+
+  it('loads large tables frozen, whatever their names, and loses no row of those that cannot be', async () => {
+    await cluster.query('create database frozen')
+    const quotes = `"${'""'.repeat(63)}"`
+    const filling = 'md5(i::text) as note from generate_series(1, 6000) i'
+    await cluster.query(
+      `create extension pg_visibility; create schema ${quotes}; create table ${quotes}.${quotes} as select ${filling};
+       create table "größe; x" as select ${filling}; alter table "größe; x" add primary key (note);
+       create table refers (note text references "größe; x"); insert into refers select ${filling};
+       create type mood as enum ('a', 'b', 'c'); create table moods (mood mood, note text) partition by hash (mood);
+       create table moods_0 partition of moods for values with (modulus 2, remainder 0);
+       create table moods_1 partition of moods for values with (modulus 2, remainder 1);
+       insert into moods select (enum_range(null::mood))[i % 3 + 1], ${filling};
+       create function one() returns int language sql immutable as 'select 1';
+       create function by_path() returns int language sql immutable as 'select one()';
+       create table again (note text primary key check (by_path() = 1)); insert into again select ${filling};
+       create table holds (note text references again)`,
+      'frozen',
+    )
+    const { assertions, warnings, rows } = await roundTrip(
+      driverOf({}, cluster.connection('frozen'), { cutSizes: { own: 50_000, object: 1_000_000 } }),
+      `select relname from pg_class where case when oid >= 16384 and relkind = 'r' then (pg_visibility_map_summary(oid)).all_frozen > 0 end order by 1`,
+    )
+    expect([failures(assertions), warnings]).toEqual([[], []])
+    expect(rows).toEqual(['"'.repeat(63), 'größe; x', 'refers'].map((relname) => ({ relname })))
   })
 
   it('says which table it does not have', async () => {

@@ -78,7 +78,7 @@ describe('a hot snapshot', { timeout: 120_000 }, () => {
     const [name = ''] = await readdir(join(leader.dir, 'raft', 'snapshots'))
     const file = join(leader.dir, 'raft', 'snapshots', name)
     await writeFile(file, (await readFile(file, 'utf8')).replace('value 7', 'valve 7'))
-    const sink = { store: never, storeStream: never, storeBytes: never }
+    const sink = { store: never, storeFile: never, storeStream: never, storeBytes: never }
     await expect(driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     await driver.removeSnapshot?.(context, request.id)
     expect(await source.leftovers()).toEqual([])

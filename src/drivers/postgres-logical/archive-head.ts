@@ -27,6 +27,15 @@ export interface Entry {
 /** `"schema"."name"`. */
 export const sqlNameOf = ({ schema, name }: Entry): string => `${identifier(schema)}.${identifier(name)}`
 
+/** The table and the columns of a COPY statement, as SQL. */
+export function copyTarget(copy: string): { name: string; columns: string } {
+  const [, name, columns = ''] = COPIED.exec(copy) ?? []
+  if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
+  return { name, columns }
+}
+
+const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
+
 /** The directory format calls itself tar, whose files it has. */
 const FORMATS = { custom: 1, directory: 3 } as const
 

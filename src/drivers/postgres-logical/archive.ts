@@ -1,7 +1,7 @@
 /** An archive of pg_dump, measured as it passes: rows and digest of each table, large objects, sequences, definitions. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { RowDigest } from '../postgres-common/row-digest.ts'
-import { type Entry, NUMBER_BYTES, readHead } from './archive-head.ts'
+import { copyTarget, type Entry, NUMBER_BYTES, readHead } from './archive-head.ts'
 import { type Definitions, definitionsOf } from './definitions.ts'
 import { blankServerNotes } from '../postgres-common/server-notes.ts'
 
@@ -157,8 +157,7 @@ export function namedTables(entries: readonly Entry[], digests: ReadonlyMap<numb
   const found = new Map<string, { columns: string; digest: RowDigest }>()
   for (const { id, kind, copy } of entries) {
     if (kind !== 'TABLE DATA') continue
-    const [, name, columns = ''] = COPIED.exec(copy) ?? []
-    if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
+    const { name, columns } = copyTarget(copy)
     const table = found.get(name) ?? { columns, digest: new RowDigest() }
     table.digest.add(digests.get(id) ?? new RowDigest())
     found.set(name, table)
@@ -166,8 +165,6 @@ export function namedTables(entries: readonly Entry[], digests: ReadonlyMap<numb
   const sorted = [...found].sort(([a], [b]) => (a < b ? -1 : 1))
   return Object.fromEntries(sorted.map(([name, { columns, digest }]) => [name, { rows: digest.rows, digest: digest.digest(), columns }]))
 }
-
-const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
 
 /** As with rows, the order does not matter: the sum of the first 64 bits of the BLAKE3 of each, its number before it. */
 export function measureObjects() {

@@ -12,14 +12,20 @@ import { sizesByEntry } from './pieces.ts'
 import type { Archive } from './second-pass.ts'
 import { together } from './together.ts'
 
-/** Of the entries to load, the tables that fill several objects and are clearly more than one job's share of all rows. */
-export function largeTables(entries: readonly Entry[], data: readonly Artifact[], jobs: number): Entry[] {
+/** Of the entries to load, the tables that have objects of their own: at most one table for each object. */
+export function largeTables(entries: readonly Entry[], data: readonly Artifact[]): Entry[] {
+  const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
+  // A table of an extension has rows and unique indexes already: it must not be emptied, and two sessions could wait for each other.
+  const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
+  return entries.filter((entry) => alone.has(entry.id) && created.has(sqlNameOf(entry)))
+}
+
+/** Of those, the ones that fill several objects and are clearly more than one job's share of all rows. */
+export function tablesToSplit(entries: readonly Entry[], data: readonly Artifact[], jobs: number): Entry[] {
   const objects = sizesByEntry(data)
   const bytesOf = ({ id }: Entry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
   const share = entries.reduce((sum, entry) => sum + bytesOf(entry), 0) / jobs
-  // A table of an extension has its unique indexes already: two sessions could wait for each other.
-  const own = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
-  return entries.filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share && own.has(sqlNameOf(entry)))
+  return largeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
 }
 
 interface Loading {

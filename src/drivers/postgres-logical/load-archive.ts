@@ -8,12 +8,15 @@ import { withDatabase } from '../postgres-common/connect.ts'
 import { programEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
 import { type Entry, sqlNameOf } from './archive-head.ts'
-import { largeTables, loadSideBySide } from './large-tables.ts'
+import { correctArchive } from './correct-archive.ts'
+import { type Freezable, withFreeze } from './freeze.ts'
+import { largeTables, loadSideBySide, tablesToSplit } from './large-tables.ts'
 import { piecesOf } from './pieces.ts'
 import type { ReadySource } from './programs.ts'
 import { runRestore } from './refused.ts'
+import { reloadRows } from './reload-rows.ts'
 import { holdsRowsOf, isRows, tablesCalled } from './rows-of.ts'
-import { type Archive, loadAgain, MISSING_ROWS, makeAgain, NOT_VALID } from './second-pass.ts'
+import { type Archive, MISSING_ROWS, makeAgain, NOT_VALID } from './second-pass.ts'
 
 export interface ArchiveLoad {
   config: ReadySource
@@ -33,7 +36,7 @@ export interface ArchiveLoad {
   leaveOut?: (entry: Entry) => boolean
 }
 
-export interface LocalArchive extends Archive {
+export interface LocalArchive extends Archive, Freezable {
   /** What pg_restore is given: the file, or the folder. */
   path: string
 }
@@ -46,6 +49,8 @@ interface Pass {
   creates?: boolean
   /** Foreign keys are there already, and the rows that they refer to are not. */
   unchecked?: boolean
+  /** Rows to load with COPY FREEZE. */
+  frozen?: readonly Entry[]
 }
 
 const NO_TRIGGERS = { session_replication_role: 'replica' }
@@ -53,7 +58,7 @@ const NO_TRIGGERS = { session_replication_role: 'replica' }
 /** One run of pg_restore, and a second try of what it was refused. Gives a warning for each object that is not as it was. */
 export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
   const { config, connection, database, dir, jobs, quarantined, leaveOut } = load
-  const { sections = [], creates, unchecked } = pass
+  const { sections = [], creates, unchecked, frozen = [] } = pass
   const entries = leaveOut ? (pass.entries ?? archive.entries).filter((entry) => !leaveOut(entry)) : pass.entries
   const command = (args: string[], settings: Record<string, string>): Command => ({
     program: join(config.binDir, 'pg_restore'),
@@ -63,15 +68,22 @@ export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass
   const into = `--dbname=${databaseArgument(database)}`
   const args = [`--jobs=${jobs}`, ...(creates ? ['--create', '--dbname=template1'] : [into]), ...sections.map((one) => `--section=${one}`)]
   if (quarantined) args.push('--no-tablespaces')
+  const list = join(dir, 'wanted')
   if (entries) {
-    await writeFile(join(dir, 'wanted'), entries.map(({ id }) => `${id};\n`).join(''))
-    args.push(`--use-list=${join(dir, 'wanted')}`)
+    await writeFile(list, entries.map(({ id }) => `${id};\n`).join(''))
+    args.push(`--use-list=${list}`)
   }
-  const refused = await runRestore(command(args, unchecked ? NO_TRIGGERS : {}), signal)
-  const restore = (list: string, role: string) =>
-    command([into, `--use-list=${list}`, ...(role === '' ? [] : [`--role=${role}`])], NO_TRIGGERS)
-  const chosen = { ...archive, entries: entries ?? archive.entries }
-  return [...(await makeAgain(load, archive, refused)), ...(await loadAgain({ ...load, archive: chosen, restore, signal }, refused))]
+  const refused = await withFreeze(archive, frozen, () => runRestore(command(args, unchecked ? NO_TRIGGERS : {}), signal))
+  // In the place of the empty one that pg_dump has every reader set.
+  if (refused.some(({ table }) => table !== undefined))
+    await correctArchive(archive.head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write('RESET search_path;'))
+  const loadRows = async ({ id, owner }: Entry) => {
+    await writeFile(list, `${id};\n`)
+    const asOwner = command([into, `--use-list=${list}`, ...(owner === '' ? [] : [`--role=${owner}`])], NO_TRIGGERS)
+    return (await runRestore(asOwner, signal))[0]?.error
+  }
+  const reload = { connection, database, entries: entries ?? archive.entries, load: loadRows, signal }
+  return [...(await reloadRows(reload, refused)), ...(await makeAgain(load, archive, refused))]
 }
 
 /** Rows, indexes and constraints, once the tables are there. */
@@ -92,10 +104,12 @@ export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, 
 }
 
 async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: readonly Entry[], signal: AbortSignal): Promise<string[]> {
+  const data = piecesOf(load.manifest)?.data ?? []
   let left = wanted
-  for (const table of largeTables(wanted, piecesOf(load.manifest)?.data ?? [], load.jobs))
+  for (const table of tablesToSplit(wanted, data, load.jobs))
     if (await loadSideBySide(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
-  return restorePass(load, archive, { sections: ['data', 'post-data'], entries: left === archive.entries ? undefined : left }, signal)
+  const entries = left === archive.entries ? undefined : left
+  return restorePass(load, archive, { sections: ['data', 'post-data'], entries, frozen: largeTables(left, data) }, signal)
 }
 
 /** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: it gets its keys while it is empty. */

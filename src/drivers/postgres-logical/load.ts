@@ -3,18 +3,18 @@ import { mkdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { Command } from '../../process/command.ts'
-import { run } from '../../process/run.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import type { Entry } from './archive-head.ts'
 import { createDatabaseSql, recordedIn } from './facts.ts'
+import { FREEZE_BYTES } from './freeze.ts'
 import { restoreGlobals } from './globals.ts'
-import { type ArchiveLoad, type LocalArchive, loadEnvironment, restoreContents, restorePass } from './load-archive.ts'
+import { type ArchiveLoad, type LocalArchive, restoreContents, restorePass } from './load-archive.ts'
+import { loadScript } from './load-script.ts'
 import { piecesOf, putTogether } from './pieces.ts'
 import { rowsOf } from './rows-of.ts'
-import { fillViews, keepPublicSchema, makeLoadable } from './views.ts'
+import { fillViews, makeLoadable } from './views.ts'
 
 export interface Load extends ArchiveLoad {
   source: ArtifactSource
@@ -70,10 +70,8 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
   const script = usesScript(load.manifest) && partOf(load.manifest, 'plain')
   if (script) {
     const file = await fetchFile(load, script, context)
-    if (recordedIn(load.manifest).selection.schemas?.length) await keepPublicSchema(file)
     context.onProgress({ phase: 'restore' })
-    await run(scriptCommand(load, file), { signal })
-    return []
+    return loadScript(load, file, signal)
   }
   const { archive, rows } = await fetchArchives(load, context)
   context.onProgress({ phase: 'restore' })
@@ -129,19 +127,17 @@ interface Fetched {
 
 async function fetchArchives(load: Load, context: DriverContext): Promise<Fetched> {
   const { manifest, tables } = load
-  const open = async (path: string, head = path) => ({ path, ...(await makeLoadable(head)) })
+  const open = async (path: string) => ({ path, ...(await makeLoadable(path)) })
   const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
-  if (files.length > 0) {
-    const folder = await fetchDirectory(load, files, context)
-    return { archive: await open(folder, join(folder, 'toc.dat')) }
-  }
+  if (files.length > 0) return { archive: await fetchDirectory(load, files, context) }
   const pieces = piecesOf(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
     context.onProgress({ phase: 'download database' })
     const choose = (entries: readonly Entry[]) => rowsOf(entries, tables ?? [], manifest)
-    await putTogether(pieces, { source: load.source, file, ...(tables && { choose }) })
-    return { archive: await open(file) }
+    const gap = FREEZE_BYTES * pieces.data.length
+    const headBytes = await putTogether(pieces, { source: load.source, file, gap, ...(tables && { choose }) })
+    return { archive: { ...(await open(file)), headBytes } }
   }
   const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => partOf(manifest, role))
   const definitions = whole ?? schema
@@ -161,18 +157,16 @@ async function fetchFile({ source, dir }: Load, artifact: Artifact, context: Dri
   return file
 }
 
-async function fetchDirectory(load: Load, entries: Artifact[], context: DriverContext): Promise<string> {
-  const folder = join(load.dir, 'directory')
-  await mkdir(folder)
-  for (const entry of entries) {
-    if (basename(entry.part) !== entry.part.replace(/^directory\//, ''))
-      throw new HoldfastError('INTEGRITY', `${entry.key} names a file outside of its folder`, { object: entry.key })
-    await fetchFile(load, entry, context)
-  }
-  return folder
-}
-
-function scriptCommand({ config, connection, database }: Load, file: string): Command {
-  const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-o', '/dev/null', '-f', file]
-  return { program: join(config.binDir, 'psql'), args, env: loadEnvironment(connection, database) }
+/** The table of contents first: it says which files hold the chosen tables. */
+async function fetchDirectory(load: Load, files: Artifact[], context: DriverContext): Promise<Fetched['archive']> {
+  const path = join(load.dir, 'directory')
+  await mkdir(path)
+  const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
+  if (outside) throw new HoldfastError('INTEGRITY', `${outside.key} names a file outside of its folder`, { object: outside.key })
+  const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
+  for (const file of contents) await fetchFile(load, file, context)
+  const archive = await makeLoadable(join(path, 'toc.dat'))
+  const chosen = load.tables && rowsOf(archive.entries, load.tables, load.manifest)
+  for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file, context)
+  return { path, ...archive }
 }

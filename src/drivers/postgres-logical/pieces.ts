@@ -1,6 +1,7 @@
 /** An archive that is stored in several objects: stored as pg_dump writes it, and put together again, whole or in part. */
 import { mkdir, open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { buffer } from 'node:stream/consumers'
 import { mapConcurrently } from '../../catalog/concurrent.ts'
 import { parseKey } from '../../catalog/keys.ts'
 import { parsePointId } from '../../core/ids.ts'
@@ -48,13 +49,12 @@ export async function storePieces({ stages, folder, sink, stored, signal, onSaid
   await mkdir(folder)
   const chain = startChain(stages, { signal })
   const store = async ({ file, holds, bytes, blake3, blocks }: Piece): Promise<Artifact> => {
-    const stage = { program: 'cat', args: [file] }
     const [part, role] = {
       archive: ['database', 'database'] as const,
       contents: ['database/contents', CONTENTS] as const,
       data: [`database/${file.slice(folder.length + 1)}`, DATA] as const,
     }[holds]
-    const artifact = stored.get(blake3) ?? (await sink.store({ part, role, required: true, stages: [stage] }))
+    const artifact = stored.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
     await rm(file)
     return { ...artifact, part, plainBytes: bytes, contentBlake3: blake3, ...(blocks.length > 0 && { blocks }) }
   }
@@ -92,17 +92,26 @@ export function piecesOf({ artifacts }: Pick<Manifest, 'artifacts'>): ArchivePie
   return contents && { contents, data: artifacts.filter(({ role }) => role === DATA), others }
 }
 
-/** Makes a file that pg_restore reads, with the data of all entries or of those that are chosen: it knows where each begins. */
+interface Assembly {
+  source: ArtifactSource
+  file: string
+  /** Ids of the entries whose data is wanted; all by default. */
+  choose?: (entries: readonly Entry[]) => ReadonlySet<number>
+  /** Unused bytes after the table of contents. With any, pg_restore cannot read the file from a pipe. */
+  gap?: number
+}
+
+/** Makes a file that pg_restore reads. Gives the length of its table of contents, which says where the data of each entry begins. */
 export async function putTogether(
   { contents, data }: Pick<ArchivePieces, 'contents' | 'data'>,
-  { source, file, choose }: { source: ArtifactSource; file: string; choose?: (entries: readonly Entry[]) => ReadonlySet<number> },
-): Promise<void> {
+  { source, file, choose, gap = 0 }: Assembly,
+): Promise<number> {
   const head = await contentOf(source, contents)
   const { entries } = readAll(head)
   const chosen = choose?.(entries)
   const places = new Map<number, number>()
   const reading: { artifact: Artifact; slices: Slice[] }[] = []
-  let end = head.length
+  let end = head.length + gap
   let isWanted = false
   for (const artifact of data) {
     const slices: Slice[] = []
@@ -131,6 +140,7 @@ export async function putTogether(
       for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, startOf(slice))
     }
     await mapConcurrently(reading, read, AT_ONCE)
+    return head.length
   } finally {
     await written.close()
   }
@@ -172,10 +182,6 @@ const writingAt = (file: string, at: number): Command => ({
   args: [`of=${file}`, `seek=${at}`, 'oflag=seek_bytes', 'conv=notrunc', 'iflag=fullblock', 'bs=1M', 'status=none'],
 })
 
-async function contentOf(source: ArtifactSource, artifact: Artifact): Promise<Buffer> {
-  const chunks: Buffer[] = []
-  for await (const chunk of await source.read(artifact)) chunks.push(chunk as Buffer)
-  return Buffer.concat(chunks)
-}
+const contentOf = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))
 
 export const pieceFolder = (folder: string): string => join(folder, 'pieces')

@@ -14,9 +14,15 @@ export interface Refused {
 const SAID = /^pg_restore: error: ([\s\S]*?)(?=\n*^pg_restore: (?:error|warning): |\s*$(?![\s\S]))/gm
 const QUERY = /^could not execute query: ERROR: +(?<error>.*)$[\s\S]*?^(?:pg_restore: detail: )?Command was: (?<statement>[\s\S]*)$/m
 const ROWS = /^COPY failed for table "(?<table>.*?)": ERROR: +(?<error>.*)$/m
+/** Refused before the first row was sent. */
+const LOADS = /^(?:COPY|TRUNCATE ONLY) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 /** It would hit each object alike, and may have passed by the next try. */
-const TROUBLE =
+export const TROUBLE =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
+
+/** Another try would end the same way: the server refuses a statement, or the archive cannot be read. */
+const FINAL =
+  /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
 /** Runs it; gives what the server refused, in the order of the archive. */
 export async function runRestore(command: Command, signal: AbortSignal): Promise<Refused[]> {
@@ -30,16 +36,18 @@ export async function runRestore(command: Command, signal: AbortSignal): Promise
   const said = (trouble?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
   throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${said}`, {
     object: command.program,
-    // What a server says of a statement it says again.
-    retryable: trouble !== undefined || !/^could not execute query/.test(said) || TROUBLE.test(said),
+    retryable: trouble !== undefined || !FINAL.test(said) || TROUBLE.test(said),
   })
 }
 
-export function refusedIn(stderr: string): Refused[] {
-  return [...stderr.matchAll(SAID)].flatMap(([, said = '']) => {
+function refusedIn(stderr: string): Refused[] {
+  return [...stderr.matchAll(SAID)].flatMap(([, said = '']): Refused[] => {
     const { error = said, statement, table } = (QUERY.exec(said) ?? ROWS.exec(said))?.groups ?? {}
-    // Rows of a table that is missing itself: that was said already. Or a setting of newer programs: the usual one will do.
-    if (statement !== undefined && /^(?:COPY |SET \w+ = )/.test(statement)) return []
+    // A setting of newer programs: the usual one will do.
+    if (/^SET \w+ = /.test(statement ?? '')) return []
+    const { quoted, plain } = LOADS.exec(statement ?? '')?.groups ?? {}
+    const unfilled = quoted?.replaceAll('""', '"') ?? plain
+    if (unfilled !== undefined) return [{ error, table: unfilled }]
     return [{ error, ...(statement !== undefined && { statement: statement.trim() }), ...(table !== undefined && { table }) }]
   })
 }

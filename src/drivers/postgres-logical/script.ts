@@ -35,8 +35,8 @@ const MOST_OF_LINE = 16 * 1024
 const NEWLINE = 10
 const END_OF_ROWS = Buffer.from('\\.')
 
-/** The beginning of each line, and whether the script was read to its end. */
-async function* beginnings(stream: AsyncIterable<Buffer>): AsyncGenerator<{ line: Buffer; bytes: number }> {
+/** The beginning of each line, and its whole length. */
+export async function* beginnings(stream: AsyncIterable<Buffer>): AsyncGenerator<{ line: Buffer; bytes: number }> {
   let kept: Buffer[] = []
   let bytes = 0
   const take = (piece: Buffer) => {

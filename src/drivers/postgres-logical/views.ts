@@ -2,7 +2,6 @@
  * Materialized views are filled once everything else is there: each by a query of its owner, which may need what a dump does
  * not bring, like another server or a search path. One that cannot be filled is said, and no reason to give up the rest.
  */
-import { open } from 'node:fs/promises'
 import { messageOf } from '../../core/errors.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { correctArchive } from './correct-archive.ts'
@@ -25,18 +24,6 @@ export async function makeLoadable(head: string): Promise<Archive & { views: str
 }
 
 const PUBLIC = 'CREATE SCHEMA public;'
-
-/** The same for a script, which begins with its schemas. */
-export async function keepPublicSchema(script: string): Promise<void> {
-  const file = await open(script, 'r+')
-  try {
-    const { buffer, bytesRead } = await file.read(Buffer.alloc(1024 * 1024), 0, 1024 * 1024, 0)
-    const at = buffer.subarray(0, bytesRead).indexOf(`\n${PUBLIC}\n`)
-    if (at >= 0) await file.write(' '.repeat(PUBLIC.length), at + 1)
-  } finally {
-    await file.close()
-  }
-}
 
 interface Place {
   connection: string
@@ -79,8 +66,9 @@ export async function unfilled(client: Client): Promise<string[]> {
 /** What a restore may not have brought back whole, in words for the operator. */
 export async function lackingIn(client: Client): Promise<string[]> {
   const { rows } = await client.query<{ what: string }>(
-    `select pg_catalog.format('%I of %s is NOT VALID: rows break it', conname, conrelid::pg_catalog.regclass) as what
-     from pg_catalog.pg_constraint where contype in ('f', 'c') and conrelid <> 0 and not convalidated order by 1`,
+    `select pg_catalog.format('%I of %s is NOT VALID: rows break it', conname,
+       case conrelid when 0 then contypid::pg_catalog.regtype::text else conrelid::pg_catalog.regclass::text end) as what
+     from pg_catalog.pg_constraint where contype in ('f', 'c') and not convalidated order by 1`,
   )
   return [
     ...(await unfilled(client)).map((name) => `${name} is empty. To fill it: refresh materialized view ${name}`),

@@ -1,0 +1,123 @@
+/**
+ * The second pass for rows: as the owner of the table, with the search path of the database, which the function of a check or of a
+ * generated column may need. Whatever would keep the rows out is lifted meanwhile. Rows that still fail are named.
+ */
+import { type Client, withClient } from '../postgres-common/connect.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
+import { copyTarget, type Entry, sqlNameOf } from './archive-head.ts'
+import type { Refused } from './refused.ts'
+import { type Lacking, missing, notValidWarning, type Place } from './second-pass.ts'
+
+export interface Reload extends Place {
+  entries: readonly Entry[]
+  /** Loads the rows of one as its owner, with the search path of the database and without triggers. Gives the server's error. */
+  load(entry: Entry): Promise<string | undefined>
+  signal: AbortSignal
+}
+
+/** Gives a warning for each table that stays without its rows, and for each check that is no longer valid. */
+export async function reloadRows(reload: Reload, refused: readonly Refused[]): Promise<string[]> {
+  const { entries: all, connection, database, signal } = reload
+  const errors = new Map(refused.flatMap(({ table, error }) => (table === undefined ? [] : [[table, error]])))
+  if (errors.size === 0) return []
+  const created = new Set(all.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
+  return withClient(connection, { database, signal }, async (client) => {
+    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    const dropped: Check[] = []
+    const left: Lacking[] = []
+    for (const [table, error] of errors) {
+      const entries = await refusedEntries(client, all, table)
+      if (entries.length === 0) left.push({ statement: `rows of ${table}`, error })
+      for (const entry of entries) {
+        // That the table itself is missing was said already.
+        if (created.has(sqlNameOf(entry)) && !(await exists(client, entry))) continue
+        const failure = await withOwnerAllowed(client, entry, () => loadWithoutChecks(client, reload, entry, dropped))
+        if (failure !== undefined) left.push({ entry, error: failure })
+      }
+    }
+    return [...(await addChecks(client, dropped)), ...missing(left)]
+  })
+}
+
+/** pg_restore names a table without its schema: of several, they are those without rows. */
+async function refusedEntries(client: Client, entries: readonly Entry[], table: string): Promise<Entry[]> {
+  const called = entries.filter(({ kind, name }) => kind === 'TABLE DATA' && name === table)
+  if (called.length < 2) return called
+  const empty: Entry[] = []
+  for (const entry of called)
+    if (!(await exists(client, entry)) || (await client.query(`select from only ${sqlNameOf(entry)} limit 1`)).rowCount === 0)
+      empty.push(entry)
+  return empty
+}
+
+const exists = async (client: Client, entry: Entry): Promise<boolean> =>
+  (await client.query('select where to_regclass($1) is not null', [sqlNameOf(entry)])).rowCount === 1
+
+/** An owner may be bound by row security, or lack rights on the table or its schema. */
+async function withOwnerAllowed<T>(client: Client, { copy, owner }: Entry, load: () => Promise<T>): Promise<T> {
+  const { rows } = await client.query<{ lift: string; undo: string }>(
+    `select format(lift, object, r.rolname) as lift, format(undo, object, r.rolname) as undo from pg_class c, pg_roles r, lateral (values
+       (c.relforcerowsecurity, c.oid::regclass::text, 'alter table %s no force row level security', 'alter table %s force row level security'),
+       (not has_table_privilege(r.oid, c.oid, 'insert'), c.oid::regclass::text, 'grant insert on %s to %I', 'revoke insert on %s from %I'),
+       (not has_schema_privilege(r.oid, c.relnamespace, 'usage'), c.relnamespace::regnamespace::text,
+         'grant usage on schema %s to %I', 'revoke usage on schema %s from %I')) obstacle (applies, object, lift, undo)
+     where c.oid = to_regclass($1) and r.rolname = $2 and applies`,
+    [copyTarget(copy).name, owner],
+  )
+  for (const { lift } of rows) await client.query(lift)
+  // After an error the whole database is dropped.
+  const result = await load()
+  for (const { undo } of rows) await client.query(undo)
+  return result
+}
+
+/** As SQL, but for the error. */
+interface Check {
+  error: string
+  kind: 'table' | 'domain'
+  object: string
+  name: string
+  definition: string
+  comment: string
+}
+
+const VIOLATED = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
+
+/** A check may have changed its mind since the rows came in. Each that refuses one is dropped, and added to `dropped`. Gives the last error. */
+async function loadWithoutChecks(client: Client, { load }: Reload, entry: Entry, dropped: Check[]): Promise<string | undefined> {
+  for (;;) {
+    const error = await load(entry)
+    if (error === undefined) return undefined
+    const checks = await checksNamedIn(client, entry, error)
+    if (checks.length === 0) return error
+    for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
+    dropped.push(...checks)
+  }
+}
+
+/** An inherited check can be dropped only at the table that it comes from. A domain is named with its schema only outside the search path. */
+async function checksNamedIn(client: Client, entry: Entry, error: string): Promise<Check[]> {
+  const { name, domain = null } = VIOLATED.exec(error)?.groups ?? {}
+  if (name === undefined) return []
+  const { rows } = await client.query<Check>(
+    `with recursive family (oid) as (select $1::regclass::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
+     select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
+       quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
+       $4::text as error
+     from pg_constraint c left join pg_type t on t.oid = contypid
+     where contype = 'c' and conname = $2 and coninhcount = 0
+       and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
+    [sqlNameOf(entry), name, domain, error],
+  )
+  return rows
+}
+
+/** Gives a warning for each. */
+async function addChecks(client: Client, dropped: readonly Check[]): Promise<string[]> {
+  // A child's own check before the one of the same name that it inherits.
+  for (const { kind, object, name, definition, comment } of dropped.toReversed()) {
+    await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
+    await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
+  }
+  return dropped.map(({ name, error }) => notValidWarning(name, error))
+}
