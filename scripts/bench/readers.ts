@@ -15,6 +15,7 @@ const DATABASE = 'busy'
 const TABLES = 200
 /** Of each kind, one after the other, in a round. */
 const BACKUPS = 4
+const REFILL_MS = 500
 const REFILL = 'begin; truncate stage; insert into stage select generate_series(1, 100); commit'
 
 export async function benchReaders(bench: Bench, source: BenchSource): Promise<void> {
@@ -30,7 +31,11 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     name,
     run: async () => {
       const waits = await watched(cluster, async () => {
-        for (let taken = 0; taken < BACKUPS; taken++) await backup()
+        for (let taken = 0; taken < BACKUPS; taken++) {
+          // A refill that waited ends with the backup: each next one would come equally late, and miss most of a short dump.
+          await pause((REFILL_MS * taken) / BACKUPS)
+          await backup()
+        }
       })
       longest[name]?.push(waits)
     },
@@ -65,7 +70,7 @@ async function watched({ address, port, user }: BenchSource['cluster'], work: ()
   const write = async () => {
     while (working) {
       await writer.query(REFILL)
-      await pause(500)
+      await pause(REFILL_MS)
     }
   }
   const read = async () => {

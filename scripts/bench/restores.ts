@@ -48,7 +48,15 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
       ),
     )
   }
-  if (wanted.verify) verifyRows(bench, samples, 'physical', bare, 'amcheck of all tables and indexes and the checksum of every page')
+  if (!wanted.verify) return
+  const full = 'amcheck of all tables and indexes and the checksum of every page'
+  verifyRows(bench, samples, 'physical', bare, `digests of all rows, ${full}`)
+  const about = {
+    name: 'verifyRestore of a physical point without barrier, depth full',
+    against: bare,
+    limit: `${full} read all of it again`,
+  }
+  bench.add(compared(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
 }
 
 /** `shape` says how the rows are spread over tables. */
@@ -72,6 +80,7 @@ export async function benchLogicalRestore(
   if (verify) verifyRows(bench, samples, 'logical', `a node script of the SDK | age -d | zstd -d > file, ${local}`, full)
 }
 
+const NO_BARRIER = 'depth full, no barrier'
 const BARE_DUMP = 'bare/restore.zst.age'
 
 function verifyRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
@@ -104,17 +113,20 @@ async function measure(bench: Bench, source: BenchSource, { driver, manifest, ba
   const dir = join(bench.dir, 'scratch', 'hf')
   const destroy = () => driver.destroy({ dir })
   bench.cleanup.add(destroy)
-  const proof = (depth: 'restore' | 'full'): Variant => ({
+  const proof = (depth: 'restore' | 'full', expected = manifest): Variant => ({
     name: `depth ${depth}`,
     run: async () => {
       const { target } = await driver.restore(context, manifest, artifacts, { dir })
-      const failed = (await driver.verify(context, manifest, target, { depth, assertions: [] })).filter(({ ok }) => !ok)
+      const failed = (await driver.verify(context, expected, target, { depth, assertions: [] })).filter(({ ok }) => !ok)
       if (failed.length > 0) throw new Error(`the proof failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
     },
     after: destroy,
   })
   const restore: Variant = { name: 'restore', run: () => driver.restore(context, manifest, artifacts, { dir }), after: destroy }
   const proofs = wanted.verify ? [proof('restore'), proof('full')] : []
+  // The default for a physical source: its recovery points have no digests of rows.
+  const { content: _, ...withoutDigests } = manifest
+  if (wanted.verify && manifest.reference) proofs.push({ ...proof('full', withoutDigests), name: NO_BARRIER })
   return alternate([bare, ...(wanted.restore ? [restore] : []), ...proofs], bench)
 }
 
