@@ -6,6 +6,9 @@ import { dirname, join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
 import { startValkey } from '../../scripts/toolbox/valkey.ts'
+import { collect } from '../../src/cli/doctor/finding.ts'
+import { examineTools } from '../../src/cli/doctor/tools.ts'
+import type { Config } from '../../src/config/schema.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, describeDriver, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
@@ -21,6 +24,16 @@ describe.each((['valkey-8', 'valkey-server'] as const).filter(lookUp))('%s', (pr
     checkRdb: join(folder, 'valkey-check-rdb'),
   }
   describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
+
+  it('has programs that doctor accepts, unlike a check program that only fails', async () => {
+    const failed = async (checkRdb: string) => {
+      const findings = collect('tools')
+      const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
+      await examineTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, findings)
+      return findings.all.filter(({ ok }) => !ok).map(({ object }) => object)
+    }
+    expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
+  })
 
   it('is restored in place by programs of its own version, and not by those of Redis; and with all that only it has', async () => {
     const server = await startValkey({ args: ['--repl-diskless-sync-delay', '0'] }, program)

@@ -1,6 +1,7 @@
 /** The programs that this configuration needs on the machine of a worker, with their versions. */
 import { join } from 'node:path'
 import { type Config, isPostgres } from '../../config/schema.ts'
+import { checkProgramVersion } from '../../drivers/redis/versions.ts'
 import { run } from '../../process/run.ts'
 import type { Findings } from './finding.ts'
 
@@ -11,9 +12,14 @@ interface Tool {
 }
 
 export async function examineTools(config: Config, findings: Findings): Promise<void> {
+  const rdbCheckers = Object.values(config.sources).flatMap((source) => (source.driver === 'redis' ? [source.programs.checkRdb] : []))
   await Promise.all(
     toolsOf(config).map(({ program, args, why }) =>
       findings.guard(program, 'version', async () => {
+        if (rdbCheckers.includes(program)) {
+          const [version = 'installed'] = Object.values(await checkProgramVersion(program, AbortSignal.timeout(30_000)))
+          return findings.well(program, 'version', `${version}, ${why}`)
+        }
         const { stdout, stderr } = await run({ program, args }, { timeoutMs: 30_000 })
         findings.well(program, 'version', `${`${stdout}${stderr}`.trim().split('\n')[0]}, ${why}`)
       }),
