@@ -4,6 +4,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
@@ -41,8 +42,8 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
 
-  const driverWith = (more: object = {}) =>
-    vaultDriver(vaultConfig(source.url, source.rootToken, { scratch: { ...scratchFor(source, scratch), ...more } }))
+  const driverWith = (more: object = {}, url = source.url) =>
+    vaultDriver(vaultConfig(url, source.rootToken, { scratch: { ...scratchFor(source, scratch), ...more } }))
   const take = async () => takePoint(await driverWith(), repository, nextRequest())
   const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
   const verified = async (driver: SourceDriver, manifest: Manifest) => {
@@ -68,7 +69,7 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
     expect(await isSealed(scratch.url)).toBe(true)
   })
 
-  it('stays sealed if its token ends soon, or is newer than the backup', async () => {
+  it('stays sealed if its token ends soon, or is newer than the backup, also while the source is down', async () => {
     const ending = await createToken({ ttl: '30m' })
     const manifest = await take()
     const newer = await createToken({ ttl: '48h' })
@@ -78,8 +79,13 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
       ['s.unknown', /not valid/],
     ] as const)
       await expect(verified(await driverWith({ restoredToken }), manifest)).rejects.toThrow(why)
+    const down = `http://127.0.0.1:${await freePort()}`
+    const withEnding = await takePoint(await driverWith({ restoredToken: ending }), repository, nextRequest())
+    expect(JSON.stringify(withEnding)).not.toContain(ending)
+    await expect(verified(await driverWith({ restoredToken: ending }, down), withEnding)).rejects.toThrow(/it ends at/)
+    await expect(verified(await driverWith({ restoredToken: newer }, down), manifest)).rejects.toThrow(/no record of this token/)
     expect(await isSealed(scratch.url)).toBe(true)
-    expect(await verified(await driverWith(), manifest)).toEqual([])
+    expect(await verified(await driverWith({}, down), manifest)).toEqual([])
   })
 
   it('opens backups from before and after the unseal keys were changed, and the older one is restored in place only knowingly', async () => {

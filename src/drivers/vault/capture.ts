@@ -5,6 +5,7 @@ import type { Inventory } from '../../core/records.ts'
 import type { ArtifactSink, Captured, DriverContext } from '../driver.ts'
 import { checked, type SnapshotFacts } from './archive.ts'
 import { contentsOf, leaderOf, sealStatus } from './facts.ts'
+import { recordToken } from './lasting-token.ts'
 import { explained, sourcePlace, type Vault, type Work, withVault } from './server.ts'
 
 export const SNAPSHOT = 'sys/storage/raft/snapshot'
@@ -14,6 +15,7 @@ export async function capture(work: Work, context: DriverContext, sink: Artifact
     const look = () => contentsOf(vault, () => context.onProgress({ phase: 'list' }))
     const { raft_applied_index: before = 0 } = await leaderOf(vault)
     const first = await look()
+    const token = await recordToken(work, context.signal)
     const time = new Date().toISOString()
     const { artifact, facts } = await take(vault, context, sink)
     const second = await look()
@@ -23,7 +25,7 @@ export async function capture(work: Work, context: DriverContext, sink: Artifact
     if (moved.length > 0) warnings.push(`these changed during the backup, so a verification does not compare them: ${moved.join(', ')}`)
     return {
       artifacts: [artifact],
-      inventory: { snapshot: facts, ...(await selfOf(vault, work)), ...same },
+      inventory: { snapshot: facts, ...(await selfOf(vault, work)), ...token, ...same },
       consistency: { time, snapshot: `${facts.term}-${facts.index}` },
       sizeBytes: artifact.plainBytes ?? 0,
       fileCount: 1,

@@ -1,23 +1,34 @@
 /** Whether somebody can seal the scratch again once it has what was restored. */
-import { HoldfastError } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
-import { restoredPlace } from './scratch.ts'
+import { createHash } from 'node:crypto'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import type { Inventory, Manifest } from '../../core/records.ts'
 import { type Reply, sourcePlace, type Vault, type Work, withVault } from './server.ts'
 
 const HOUR_MS = 3_600_000
+const RECORD = 'scratch token'
 
 /**
  * After the restore the scratch knows the tokens of the source as they were at the backup. One that it does not know, or that
  * has ended there, could not seal it again, and everything restored would stay readable: so this is asked before it is opened.
  */
-export async function requireLastingToken(work: Work, { consistency }: Pick<Manifest, 'consistency'>, signal: AbortSignal): Promise<void> {
-  const place = restoredPlace(work)
+export async function requireLastingToken(work: Work, { consistency, inventory }: Manifest, signal: AbortSignal): Promise<void> {
+  const place = work.config.scratch
   if (!place) return
-  const { namespace: _, ...source } = sourcePlace(work)
-  const ask = (vault: Vault) => vault.ask('GET', 'auth/token/lookup-self', { accept: [403] })
-  // The backups of a source that was lost can still be verified.
-  const lost: Reply = { status: 0, body: {} }
-  const { status, body } = await withVault(work, { ...source, token: place.token }, signal, ask).catch(() => lost)
+  const { status, body } = await lookUpToken(work, signal).catch(async (error: unknown): Promise<Reply> => {
+    signal.throwIfAborted()
+    // The backups of a source that was lost can still be verified, by what they recorded.
+    const { digest, ends } = inventory?.[RECORD] ?? {}
+    if (digest === (await tokenDigest(work))) return { status: 200, body: { data: { expire_time: ends } } }
+    throw new HoldfastError(
+      'SOURCE_UNFIT',
+      `Cannot restore to the scratch server ${place.url}: its token might not seal it again. The backup has no record of this token, and the lookup on the source failed: ${messageOf(error)}`,
+      {
+        object: place.url,
+        cause: error,
+        next: 'try again when the source answers, or set scratch.restoredToken as it was at the backup; without scratch, a restore gives you the snapshot as a file',
+      },
+    )
+  })
   const { creation_time = 0, issue_time = '', last_renewal: renewed = '', expire_time: end } = (body['data'] ?? {}) as TokenFacts
   const backup = Date.parse(String(consistency.time))
   const made = Date.parse(issue_time) || creation_time * 1000
@@ -35,6 +46,28 @@ export async function requireLastingToken(work: Work, { consistency }: Pick<Mani
       next: 'set scratch.restoredToken to a token of the source that does not end, or not soon, then take a backup and verify that',
     },
   )
+}
+
+/** When the token ends, for a verification while the source is down. A backup does not need the token, so it never fails for it. */
+export async function recordToken(work: Work, signal: AbortSignal): Promise<Inventory> {
+  const reply = work.config.scratch && (await lookUpToken(work, signal).catch(() => undefined))
+  if (reply?.status !== 200) return {}
+  const { expire_time: ends } = (reply.body['data'] ?? {}) as TokenFacts
+  return { [RECORD]: { digest: await tokenDigest(work), ...(ends && { ends }) } }
+}
+
+const tokenOf = ({ config }: Work): string => config.scratch?.restoredToken ?? config.token
+
+/** Long enough to tell two tokens apart, and no longer: manifests are not secret. */
+async function tokenDigest(work: Work): Promise<string> {
+  const token = await work.secret(tokenOf(work))
+  return createHash('sha256').update(token).digest('hex').slice(0, 8)
+}
+
+function lookUpToken(work: Work, signal: AbortSignal): Promise<Reply> {
+  const { namespace: _, ...source } = sourcePlace(work)
+  const ask = (vault: Vault) => vault.ask('GET', 'auth/token/lookup-self', { accept: [403] })
+  return withVault(work, { ...source, token: tokenOf(work) }, signal, ask)
 }
 
 /** Of a token that never ends there is only `creation_time`, in seconds. */
