@@ -130,11 +130,17 @@ describe('a restore over a live database', () => {
     const driver = createPostgresLogical(config, cluster.connection('shop'))
     const point = await takePoint(driver, repository, nextRequest())
     await cluster.query('alter subscription follows enable', 'shop')
+    await cluster.query(follow.replace('follows', 'newer'), 'shop')
+    await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('subscriptions follows, newer') })
     const confirm = await live.fingerprint()
     await live.restoreAside(contextFor(), point, source())
     const { keptAs = '', notes } = await live.swap(point, confirm)
-    expect(notes).toEqual([expect.stringContaining('alter subscription follows enable')])
+    expect(notes).toEqual([
+      expect.stringContaining('alter subscription follows enable'),
+      expect.stringMatching(/newer .* not in the backup/),
+    ])
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
+    await cluster.query('alter subscription newer set (slot_name = none); drop subscription newer', keptAs)
     for (const database of [keptAs, 'shop'])
       for (const change of [
         'alter subscription follows disable',

@@ -34,6 +34,7 @@ describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debia
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
     const live = driver().live as LiveRestore
+    await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is left out') })
     const { warnings, oid } = await live.restoreAside(contextFor(), manifest, source())
     await live.swap(manifest, await live.fingerprint(), oid)
     expect([warnings, await ask('select n from kept')]).toEqual([[expect.stringContaining('--table cron.job')], [{ n: 7 }]])

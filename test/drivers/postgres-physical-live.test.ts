@@ -35,6 +35,7 @@ beforeAll(async () => {
   dataDir = source.cluster.dataDir
   live = source.driver.live as LiveRestore
   await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
+  await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
   manifest = await source.take(ID, 'full')
   systemId = manifest.consistency.systemId ?? ''
 }, 120_000)
@@ -53,6 +54,9 @@ describe('a restore over a live cluster', { timeout: 180_000 }, () => {
   it('is made aside and compared, then takes the place on a timeline of its own that is archived; the old one is kept', async () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:${systemId}`)
+    await source.cluster.query(`select pg_create_physical_replication_slot('reporting')`)
+    const named = /slots reporting .*subscriptions follows in postgres/
+    await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringMatching(named) })
     await live.check(manifest, confirm)
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
     expect(await notes()).toEqual(['after', 'before'])
@@ -62,6 +66,7 @@ describe('a restore over a live cluster', { timeout: 180_000 }, () => {
     expect(done.warnings).toBeUndefined()
     expect(done.keptAs).toBe(`${dataDir}.before-${ID}`)
     expect(done.notes?.join()).toContain(`rm -r ${done.keptAs}`)
+    expect(done.notes?.join()).toMatch(named)
     const now = await timeline()
     expect(Number.parseInt(String(now), 16)).toBeGreaterThan(Number.parseInt(String(before), 16))
     const window = await source.driver.window()

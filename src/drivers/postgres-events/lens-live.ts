@@ -19,7 +19,7 @@ export async function checkLenses(
   confirm: string,
   { parts = [], mode = 'empty' }: RestoreChoice,
 ): Promise<void> {
-  await requireDatabase(connection, manifest, confirm)
+  await requireDatabase(connection, manifest, confirm, { isWhole: false })
   watermarksPart(manifest)
   await withClient(connection, {}, async (client) =>
     requireLoadable(client, config, manifest, await chooseLenses(client, config, manifest, parts), mode),
@@ -39,7 +39,7 @@ export async function swapLenses(
   confirm: string,
   { context, source, choice: { parts = [], mode = 'empty' } }: Filling,
 ): Promise<Swapped> {
-  await requireDatabase(connection, manifest, confirm)
+  await requireDatabase(connection, manifest, confirm, { isWhole: false })
   const { lenses, loaded } = await withClient(connection, {}, async (client) => {
     const chosen = await chooseLenses(client, config, manifest, parts)
     const done = mode === 'empty' && (await isLoaded({ config, connection, manifest, signal: context.signal }, chosen))

@@ -20,7 +20,7 @@ import { type ReadySource, readyToLoad } from './programs.ts'
 import { copyProperties, copyTablespace, dropDatabase } from './properties.ts'
 import { MISSING, NOT_VALID } from './second-pass.ts'
 import { requireServerSpace } from '../postgres-common/server-space.ts'
-import { dropSlots, logicalSlots, stoppedSubscriptions } from './slots.ts'
+import { dropSlots, replicationEffects, stoppedSubscriptions } from './slots.ts'
 import { swapNames } from './swap.ts'
 import { contentAssertions } from './verify.ts'
 import { lackingIn } from './views.ts'
@@ -60,11 +60,12 @@ export async function fingerprintOf(connection: string): Promise<string> {
   })
 }
 
-/** Throws CONFIRM_MISMATCH, with the command that is right. */
-export async function requireDatabase(connection: string, manifest: Manifest, confirm: string): Promise<void> {
+/** Throws CONFIRM_MISMATCH, with the command that is right. A restore of parts leaves replication and extensions alone. */
+export async function requireDatabase(connection: string, manifest: Manifest, confirm: string, { isWhole = true } = {}): Promise<void> {
   const target = `the live database ${describeConnection(connection)} has`
-  const slots = await withClient(connection, {}, async (client) => logicalSlots(client))
-  const meaning = `this is the database to replace${slots.length > 0 ? `, with its logical slots ${slots.join(', ')}` : ''}`
+  const effects = isWhole ? await withClient(connection, {}, replicationEffects) : []
+  if (isWhole && hasCron(manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
+  const meaning = `this is the database to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`
   requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(connection), target, meaning })
 }
 

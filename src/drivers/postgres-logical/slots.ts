@@ -3,12 +3,26 @@ import { happens } from '../../process/wait.ts'
 import type { Client } from '../postgres-common/connect.ts'
 
 /** Of the session's own database, where none is named. */
-export async function logicalSlots(client: Client, database?: string): Promise<string[]> {
+async function logicalSlots(client: Client, database?: string): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     'select slot_name::text as name from pg_catalog.pg_replication_slots where database = coalesce($1, current_database()) and not temporary order by 1',
     [database ?? null],
   )
   return rows.map(({ name }) => name)
+}
+
+/** What replacing the session's database does to its replication, for the person who confirms it. */
+export async function replicationEffects(client: Client): Promise<string[]> {
+  const slots = (await logicalSlots(client)).join(', ')
+  const { rows } = await client.query<{ name: string }>(
+    `select subname::text as name from pg_catalog.pg_subscription join pg_catalog.pg_database d on d.oid = subdbid
+     where datname = current_database() order by 1`,
+  )
+  const subscriptions = rows.map(({ name }) => name).join(', ')
+  return [
+    slots && `its logical slots ${slots} are dropped, and you must create them again`,
+    subscriptions && `its subscriptions ${subscriptions} stop, and must copy their tables again`,
+  ].filter(Boolean)
 }
 
 /** Of a database that takes no connections any more: its slots would keep WAL until the disk is full. Gives what to do about them. */
@@ -35,15 +49,17 @@ export async function dropSlots(client: Client, kept: string, live: string): Pro
 
 /** A dump brings subscriptions back disabled and without their tables, since two that read from one slot would share its changes. */
 export async function stoppedSubscriptions(client: Client, kept: string, live: string): Promise<string[]> {
-  const { rows } = await client.query<{ name: string }>(
-    `select old.subname::text as name from pg_catalog.pg_subscription old join pg_catalog.pg_subscription new using (subname)
-     where old.subenabled and not new.subenabled
-       and old.subdbid = (select oid from pg_catalog.pg_database where datname = $1)
-       and new.subdbid = (select oid from pg_catalog.pg_database where datname = $2) order by 1`,
+  const { rows } = await client.query<{ name: string; isLost: boolean }>(
+    `select old.subname::text as name, new.subname is null as "isLost" from pg_catalog.pg_subscription old
+     left join pg_catalog.pg_subscription new
+       on new.subname = old.subname and new.subdbid = (select oid from pg_catalog.pg_database where datname = $2)
+     where old.subdbid = (select oid from pg_catalog.pg_database where datname = $1)
+       and (new.subname is null or old.subenabled and not new.subenabled) order by 1`,
     [kept, live],
   )
-  return rows.map(
-    ({ name }) =>
-      `the subscription ${name} of ${live} is stopped. To copy its tables again, empty them, then: alter subscription ${name} enable; alter subscription ${name} refresh publication;`,
+  return rows.map(({ name, isLost }) =>
+    isLost
+      ? `the subscription ${name} of ${live} is not in the backup. Drop its slot on the publisher, where WAL piles up, then create the subscription again`
+      : `the subscription ${name} of ${live} is stopped. To copy its tables again, empty them, then: alter subscription ${name} enable; alter subscription ${name} refresh publication;`,
   )
 }

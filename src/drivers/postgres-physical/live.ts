@@ -18,6 +18,7 @@ import { backupOf } from './bases.ts'
 import { type RestoreEngine, withWal } from './engine.ts'
 import { type Ending, endingOf } from './live-ending.ts'
 import { fingerprintOf, type LivePlace, lookAt, requireStopped } from './live-place.ts'
+import { replicationEffects } from './live-replication.ts'
 import { forgetRecovery, guarded, settle } from './live-settings.ts'
 import { reload, type Started, type Writable } from './live-start.ts'
 import { asideOf, ended, exchange, type Exchanged, putBack } from './live-swap.ts'
@@ -81,10 +82,11 @@ export function createLive(on: LiveOn): LiveRestore {
 async function requireCluster(place: LivePlace, manifest: Manifest, confirm: string): Promise<void> {
   const fingerprint = await fingerprintOf(place)
   const absent = fingerprint.endsWith(':absent')
+  const effects = absent || confirm === fingerprint ? [] : await replicationEffects(place.dataDir, place.connection)
   requireConfirmed(manifest, confirm, {
     fingerprint,
     target: absent ? `the place of the cluster, where none is yet, has` : `the cluster in ${place.dataDir} has`,
-    meaning: absent ? 'this is where it belongs' : 'this is the cluster to replace',
+    meaning: absent ? 'this is where it belongs' : `this is the cluster to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`,
   })
 }
 
@@ -203,6 +205,7 @@ async function finish(on: LiveOn, place: LivePlace, made: string, { kept, starte
           ]),
       ...(started && 'unseen' in started ? ['when the connection of the source works again, check it: holdfast doctor'] : []),
       'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
+      ...(await replicationEffects(kept, place.connection)),
     ],
     ...(warnings.length > 0 && { warnings }),
   }
