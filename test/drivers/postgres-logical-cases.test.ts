@@ -405,3 +405,24 @@ it.skipIf(!lookUp('postgres-17'))('timeouts that a database sets for its applica
     await newer.destroy()
   }
 })
+
+it('a preflight check names the views, partitions and foreign keys that need an excluded table', async () => {
+  await cluster.query('create database needy')
+  await cluster.query(
+    `create table log (id int primary key) partition by range (id); create table log_1 partition of log default;
+     create table notes (id int references log) partition by range (id);
+     create view recent as select id from log; create view sessions as select pid from pg_stat_activity`,
+    'needy',
+  )
+  const needs = async (selection: object) => {
+    const { findings } = await driverOf(selection, cluster.connection('needy')).preflight(contextFor())
+    return findings
+      .find(({ name }) => name === 'left out')
+      ?.detail.replaceAll('public.', '')
+      .match(/\w+ refers to \w+/g)
+  }
+  expect(await needs({ excludeTables: ['log*'] })).toEqual(['notes refers to log', 'recent refers to log'])
+  expect(await needs({ excludeTables: ['log_1'] })).toEqual(['notes refers to log_1'])
+  expect(await needs({ tables: ['log_1'] })).toEqual(['log_1 refers to log'])
+  expect(await needs({ schemas: ['public'] })).toBeUndefined()
+})

@@ -42,6 +42,10 @@ describe('taking', () => {
     )
     expect(versions.pgbackrest).toMatch(/^\d/)
     expect(estimateBytes).toBeGreaterThan(1_000_000)
+    await source.cluster.query('create database other')
+    await source.cluster.query(`update pg_extension set extname = 'not_installed'`, 'other')
+    const later = await source.driver.preflight(quiet()).finally(() => source.cluster.query('drop database other'))
+    expect(later.findings.filter(({ ok }) => !ok)).toMatchObject([{ required: false, detail: expect.stringContaining('not_installed') }])
   })
 
   test('the first incremental is a full one, with a warning; the next ones build on it', async () => {

@@ -62,7 +62,7 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
     kind: 'postgres-basebackup',
     capabilities: { pointInTime: true, incremental: true, hostBound: false, parts: false, sharesObjects: true, choices: ['to'] },
     mark: (_, label) => mark(connection, label),
-    preflight: () => preflight(config, connection),
+    preflight: ({ signal }) => preflight(config, connection, signal),
     async capture(context, request, sink) {
       return capture({ source: wiring.source, config: await readyToDump(config, connection), connection, log }, context, request, sink)
     },

@@ -3,6 +3,7 @@ import { seconds } from '../../core/duration.ts'
 import type { Finding, Preflight } from '../driver.ts'
 import { collationFinding } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
+import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
 import { majorOf } from '../postgres-common/programs.ts'
 import { explainArchive, readArchiveHealth } from '../postgres-physical/archive-health.ts'
 import { checksumFinding, contentVersions, describeServer, rightsFindings } from '../postgres-physical/preflight.ts'
@@ -13,7 +14,7 @@ type Found = Finding & { required: boolean }
 /** The first that can take incremental backups. */
 const INCREMENTAL = 17
 
-export async function preflight(config: BasebackupConfig, connection: string): Promise<Preflight> {
+export async function preflight(config: BasebackupConfig, connection: string, signal: AbortSignal): Promise<Preflight> {
   return withClient(connection, {}, async (client) => {
     const server = await describeServer(client)
     const command = `holdfast --config /etc/holdfast/holdfast.yaml wal-push ${config.wal.archive} "%p"`
@@ -27,6 +28,7 @@ export async function preflight(config: BasebackupConfig, connection: string): P
         ...(await backupFindings(client, config, server.version)),
         checksumFinding(server.checksums),
         await collationFinding(client),
+        ...(await clusterExtensionFindings(client, { connection, binDir: config.binDir, version: server.version }, signal)),
         ...(await rightsFindings(client, config.barrier)),
       ],
     }

@@ -4,12 +4,13 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
 import { collationFinding } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
+import { extensionFinding } from '../postgres-common/extensions.ts'
 import { majorOf, minorOf, versionOf } from '../postgres-common/programs.ts'
 import { type Relation, relationsOf } from '../postgres-common/relations.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import { type DatabaseFacts, factsOf } from './facts.ts'
 import type { ReadySource } from './programs.ts'
-import { extensionFinding, largeObjectFinding, neededFinding } from './restorable.ts'
+import { largeObjectFinding, neededFinding } from './restorable.ts'
 
 type Finding = Preflight['findings'][number]
 
@@ -27,8 +28,8 @@ export async function preflight(config: ReadySource, connection: string, context
       await selectionFinding(client, config),
       await grantsFinding(client, relations),
       await largeObjectFinding(client, facts),
-      await neededFinding(client, relations),
-      await extensionFinding(config.binDir, facts, context.signal),
+      await neededFinding(client, config),
+      await extensionFinding(config.binDir, Object.keys(facts.extensions), facts.version, context.signal),
       await collationFinding(client),
       globalsFinding(config, facts),
       replicaFinding(facts, relations),

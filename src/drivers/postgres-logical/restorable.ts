@@ -1,37 +1,11 @@
 /** What a dump would lack on the day of the restore, said while there is time. */
-import { readdir } from 'node:fs/promises'
-import { join } from 'node:path'
-import { run } from '../../process/run.ts'
 import type { Preflight } from '../driver.ts'
 import type { Client } from '../postgres-common/connect.ts'
-import { majorOf } from '../postgres-common/programs.ts'
-import type { Relation } from '../postgres-common/relations.ts'
+import { type Selection, selected } from '../postgres-common/relations.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import type { DatabaseFacts } from './facts.ts'
 
 type Finding = Preflight['findings'][number]
-
-/** Restores and verifications start a server with the worker's own programs: what these lack does not come back there. */
-export async function extensionFinding(
-  binDir: string,
-  { extensions, version }: DatabaseFacts,
-  signal: AbortSignal,
-): Promise<Finding | undefined> {
-  const shared = await run({ program: join(binDir, 'pg_config'), args: ['--sharedir'] }, { signal }).catch(() => undefined)
-  const files = shared && (await readdir(join(shared.stdout.trim(), 'extension')).catch(() => undefined))
-  if (!files) return undefined
-  const missing = Object.keys(extensions).filter((name) => !files.includes(`${name}.control`))
-  return {
-    name: 'extensions',
-    ok: missing.length === 0,
-    required: false,
-    detail:
-      missing.length === 0
-        ? 'the worker has all extensions of the database'
-        : `the worker does not have ${missing.join(', ')}: a restore here lacks what needs ${missing.length > 1 ? 'them' : 'it'}`,
-    next: `install ${missing.length > 1 ? 'these extensions' : 'this extension'} for PostgreSQL ${majorOf(version)} on the worker; apt-cache search postgresql-${majorOf(version)} lists them`,
-  }
-}
 
 /** Their rights are their own: a role that reads all tables does not read them. */
 export async function largeObjectFinding(client: Client, { superuser }: DatabaseFacts): Promise<Finding | undefined> {
@@ -51,20 +25,32 @@ export async function largeObjectFinding(client: Client, { superuser }: Database
   }
 }
 
-/** A table that is left out takes the foreign keys of others along. */
-export async function neededFinding(client: Client, relations: readonly Relation[]): Promise<Finding | undefined> {
+/** A table that is left out takes along the foreign keys, views and partitions that need it. */
+export async function neededFinding(client: Client, selection: Selection): Promise<Finding | undefined> {
+  const values: string[] = []
+  const isSelected = selected(selection, values)
+  if (values.length === 0) return undefined
   const { rows } = await client.query<{ name: string; needed: string }>(
-    `select conrelid::regclass::text as name, confrelid::regclass::text as needed from pg_constraint
-     where contype = 'f' and conparentid = 0 and conrelid::int8 = any($1::int8[]) and not confrelid::int8 = any($1::int8[])
-       and (select relkind from pg_class where oid = confrelid) <> 'p' order by 1 limit 5`,
-    [relations.map(({ oid }) => oid)],
+    `with relations as (
+       select c.oid, (${isSelected}) is true as kept from pg_class c join pg_namespace n on n.oid = c.relnamespace
+       where c.relkind in ('r', 'p', 'v', 'm', 'f') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
+         and not exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')
+     ), needs (name, needed) as (
+       select k.conrelid, k.confrelid from pg_constraint k left join pg_constraint parent on parent.oid = k.conparentid
+         where k.contype = 'f' and (parent.oid is null or parent.confrelid in (select oid from relations where kept))
+       union select ev_class, refobjid from pg_rewrite r
+         join pg_depend on classid = 'pg_rewrite'::regclass and objid = r.oid and refclassid = 'pg_class'::regclass
+       union select inhrelid, inhparent from pg_inherits)
+     select name::regclass::text, needed::regclass::text from needs
+     join relations a on a.oid = name and a.kept join relations b on b.oid = needed and not b.kept order by 1, 2 limit 5`,
+    values,
   )
   if (rows.length === 0) return undefined
   return {
     name: 'left out',
     ok: false,
     required: false,
-    detail: `${rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')}, which is not backed up: these foreign keys will be missing`,
+    detail: `${rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`,
     next: 'back up these tables too, or accept that',
   }
 }

@@ -127,7 +127,7 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     kind: 'postgres-physical',
     capabilities: { pointInTime: true, incremental: true, hostBound: true, parts: false, choices: ['to'] },
     mark: (_, label) => mark(connection, label),
-    preflight: () => preflightPhysical(config, connection, engine),
+    preflight: ({ signal }) => preflightPhysical(config, connection, engine, signal),
     async capture(context, request, sink) {
       const { binDir: programs } = await readyToDump({ binDir }, connection)
       return capturePhysical({ ...capturing, binDir: programs }, context, request, sink)

@@ -4,12 +4,18 @@ import type { PhysicalSourceConfig } from './config.ts'
 import type { Finding, Preflight } from '../driver.ts'
 import { collationFinding } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
+import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
 import { explainArchive, readArchiveHealth } from './archive-health.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 
 type Found = Finding & { required: boolean }
 
-export async function preflightPhysical(config: PhysicalSourceConfig, connection: string, engine: PhysicalEngine): Promise<Preflight> {
+export async function preflightPhysical(
+  config: PhysicalSourceConfig,
+  connection: string,
+  engine: PhysicalEngine,
+  signal: AbortSignal,
+): Promise<Preflight> {
   const [version, info] = await Promise.all([engine.version(), engine.info()])
   return withClient(connection, {}, async (client) => {
     const server = await describeServer(client)
@@ -21,6 +27,7 @@ export async function preflightPhysical(config: PhysicalSourceConfig, connection
       stanzaFinding(info, server.systemId, config.stanza),
       checksumFinding(server.checksums),
       await collationFinding(client),
+      ...(await clusterExtensionFindings(client, { connection, binDir: config.binDir, version: server.version }, signal)),
       ...(await rightsFindings(client, config.barrier)),
     ]
     return {
