@@ -64,6 +64,8 @@ describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
     const source = createSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, bucket) })
     expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
+    const forgotten = expect.stringContaining('left 2 objects out of its listing, like "q"')
+    expect(manifest.warnings).toEqual(bucket === 'plain' ? [forgotten] : [])
     if (bucket === 'plain') return
     // Its listing of versions has gaps of its own: what cannot be restored whole is refused.
     const choice = { to: new Date().toISOString() }

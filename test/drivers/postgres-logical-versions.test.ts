@@ -7,6 +7,7 @@ import { type Cluster, createCluster, POSTGRES_BIN, postgresBin, postgresFolder,
 import { logicalSource } from '../../src/config/schema.ts'
 import type { Assertion, Manifest } from '../../src/core/records.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { minorOf } from '../../src/drivers/postgres-common/programs.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -49,6 +50,12 @@ describe.each([
     try {
       await fillShop(cluster, 'shop')
       const driver = driverOf(programs, cluster)
+      const { findings, versions } = await driver.preflight(contextFor())
+      // The programs of this machine may have the update too.
+      const isBehind = minorOf(versions['pg_dump'] ?? '') < minorOf(versions['postgresql'] ?? '')
+      expect(findings.filter(({ name }) => name === 'minor release')).toMatchObject(
+        isBehind ? [{ ok: false, required: false, next: expect.stringContaining('--only-upgrade postgresql-client-15') }] : [],
+      )
       const manifest = await takePoint(driver, repository, nextRequest())
       expect(manifest.content?.tables['sales.orders']?.rows).toBe(5000)
       expect(manifest.content?.largeObjects.count).toBe(2)

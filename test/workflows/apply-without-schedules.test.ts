@@ -54,8 +54,12 @@ it('apply --no-schedules makes the search attributes, and touches no schedule, n
   expect((await schedule.describe()).scheduleId).toBe(ID)
 })
 
-it('apply says how long points are kept where nobody has said it', async () => {
+it('apply says how long points are kept where nobody has said it, and which runs a clock change moves', async () => {
   await configure('{}')
   const said = await program('--config', join(dir, 'holdfast.yaml'), 'apply', '--dry-run')
   expect(said.stdout).toContain('default   retention of orders: retention.keepLast: 7\n')
+  await configure('{ logical: { calendar: "daily 02:30", timezone: Europe/Berlin } }')
+  const { stdout } = await program('--config', join(dir, 'holdfast.yaml'), 'apply', '--dry-run')
+  expect(stdout).toMatch(/clocks +orders\/logical: .* 02:30 does not exist in Europe\/Berlin: it runs at 03:30/)
+  expect(stdout).toMatch(/clocks +orders\/logical: .* 02:30 comes twice/)
 })

@@ -1,7 +1,7 @@
 import { mkdtemp, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { publicKeyOfPem } from '../../../src/catalog/signing.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import { selectionOf } from '../../../src/drivers/files/selection.ts'
@@ -30,6 +30,15 @@ describe('holdfast init', () => {
     expect(encryption.recipients).toEqual([(await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.trim()])
     expect(signing.publicKeys[signing.keyId]).toBe(publicKeyOfPem(await readFile(signingKeyFile, 'utf8'), signing))
     for (const file of [identityFile, signingKeyFile]) expect((await stat(file)).mode & 0o777).toBe(0o600)
+  })
+
+  it('tries the keys, and leaves neither key nor configuration if age cannot use them', async () => {
+    await writeFile(join(dir, 'age'), '#!/bin/sh\necho unknown recipient type >&2; exit 1\n', { mode: 0o755 })
+    vi.stubEnv('PATH', `${dir}:${process.env['PATH']}`)
+    const { code, stderr } = await holdfast('init', '--no-connection', '--config', config).finally(() => vi.unstubAllEnvs())
+    expect(code).not.toBe(0)
+    expect(stderr).toContain('unknown recipient type')
+    for (const file of [config, join(dir, 'new/keys/identity.txt')]) await expect(stat(file)).rejects.toThrow('ENOENT')
   })
 
   it('says what to keep safe, and shows no secret', async () => {

@@ -2,6 +2,7 @@ import { mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { choosePreload, preloadOf } from '../../../src/drivers/postgres-common/preload.ts'
 import { choose, type Installation, installations } from '../../../src/drivers/postgres-common/programs.ts'
 
 let root: string
@@ -49,4 +50,11 @@ describe('the programs of PostgreSQL', () => {
   ])('%s', (_, need, folder) => {
     expect(choose(all, need)?.folder).toBe(folder)
   })
+})
+
+it('a private instance preloads pgaudit, but no library that is missing or could reach out', async () => {
+  await install('audited/lib', '15.18', ['plpgsql.so', 'pgaudit.so', 'pg_net.so'])
+  const versions = { 'extension pgaudit': '1.7', 'extension pg_stat_statements': '1.10', 'extension pg_net': '0.14' }
+  await choosePreload(root, join(root, 'audited/bin'), versions)
+  expect(await preloadOf(root)).toBe('pgaudit')
 })
