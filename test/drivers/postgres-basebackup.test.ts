@@ -1,7 +1,7 @@
 /** Physical backups with nothing but PostgreSQL's own programs, and the log from `holdfast wal-push`. */
 import { appendFile, copyFile, mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { delimiter, dirname, join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { openCluster, OS_USER, settingsLines } from '../../scripts/toolbox/postgres.ts'
@@ -63,6 +63,7 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
   it('finds nothing against the source', async () => {
     const { findings } = await source.driver.preflight(contextFor())
     expect(findings.filter(({ ok }) => !ok)).toEqual([])
+    expect(findings.map(({ name }) => name)).toContain('extensions')
   })
 
   it('a full backup proves equal down to pages and indexes', async () => {
@@ -225,6 +226,59 @@ describe('a server that was promoted before its log was archived', () => {
     cancel.abort()
     await expect(taking).rejects.toMatchObject({ code: 'CANCELLED' })
     await until(async () => !(await isWaiting()), { timeoutMs: 20_000, what: 'the WAL sender to end' })
+  })
+})
+
+describe('a backup that waits for the archive', () => {
+  let source: BasebackupSource
+  let working: unknown
+  beforeAll(async () => {
+    source = await createBasebackupSource()
+    working = (await source.cluster.query('show archive_command'))[0]?.['archive_command']
+  })
+  afterAll(() => source?.destroy())
+  const archiveWith = async (command: string) => {
+    await source.cluster.query(`alter system set archive_command = $c$${command}$c$`)
+    await source.cluster.query('select pg_reload_conf()')
+  }
+  const untilRow = (sql: string) => until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 30_000, what: sql })
+
+  /** The archiver fails, and the test moves the worker's clock. */
+  async function startWaiting() {
+    await archiveWith('false')
+    vi.useFakeTimers({ toFake: ['performance'] })
+    onTestFinished(() => void vi.useRealTimers())
+    let looks = 0
+    const onProgress = ({ phase }: { phase: string }) => {
+      if (phase === 'wait for the archive') looks += 1
+    }
+    const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch((error) => error)
+    const looked = (times: number) => {
+      const wanted = looks + times
+      return until(() => looks >= wanted, { timeoutMs: 30_000, what: 'the backup to look at the archiver' })
+    }
+    await looked(1)
+    return { ended, looked }
+  }
+
+  it('outlasts an archiver that fails briefly, and then is slow', async () => {
+    const { ended, looked } = await startWaiting()
+    await untilRow('select from pg_stat_archiver where failed_count >= 3')
+    vi.advanceTimersByTime(100_000)
+    await archiveWith(`mkdir only-once && ${working}`)
+    await untilRow('select from pg_stat_archiver where archived_count > 0')
+    await looked(2)
+    vi.advanceTimersByTime(100_000)
+    await looked(1)
+    await archiveWith(`${working}`)
+    expect(await ended).toMatchObject({ type: 'manifest' })
+  })
+
+  it('ends with ARCHIVE_UNHEALTHY if the archiver stays broken, and leaves no WAL sender', async () => {
+    const { ended } = await startWaiting()
+    vi.advanceTimersByTime(121_000)
+    expect(await ended).toMatchObject({ code: 'ARCHIVE_UNHEALTHY' })
+    await untilRow('select where not exists (select from pg_stat_replication)')
   })
 })
 

@@ -15,6 +15,7 @@ import { switchAndAwait } from '../postgres-physical/switch-wal.ts'
 import type { BasebackupConfig } from './config.ts'
 import type { ShippedLog } from './log.ts'
 import { type Taken, takeFiles } from './take.ts'
+import { watchArchiver } from './watch-archiver.ts'
 
 export interface Capturing {
   source: string
@@ -38,7 +39,7 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
   try {
     const fits = request.base?.consistency.systemId === server.systemId
     const { base: _, ...alone } = request
-    const taken = await withSender(on, request, (named) =>
+    const taken = await withSender(on, context, request, (named) =>
       takeFiles({ ...config, connection: named, folder, sink, context }, fits ? request : alone),
     )
     context.onProgress({ phase: 'mark' })
@@ -74,17 +75,24 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
 const PREFIX = 'holdfast-basebackup-'
 
 /** A WAL sender that waits for a checkpoint or the archive does not see that its program has gone, and a standby may need its place. */
-async function withSender<T>(on: Capturing, { id, attempt }: CaptureRequest, use: (connection: string) => Promise<T>): Promise<T> {
+async function withSender<T>(
+  on: Capturing,
+  context: DriverContext,
+  { id, attempt }: CaptureRequest,
+  use: (connection: string) => Promise<T>,
+): Promise<T> {
   const { source, config, connection } = on
   const nameOf = (number: number) => `holdfast ${runName({ name: source, connection, config }, id)} ${number}`
   const earlier = Array.from({ length: attempt - 1 }, (_, index) => nameOf(index + 1))
   await endSessions(connection, earlier)
+  const ended = new AbortController()
+  const stalled = watchArchiver(connection, nameOf(attempt), { ...context, signal: ended.signal })
   try {
-    return await use(formatConnection({ ...parseConnection(connection), application_name: nameOf(attempt) }))
+    return await use(formatConnection({ ...parseConnection(connection), application_name: nameOf(attempt) })).finally(() => ended.abort())
   } catch (error) {
     // Where the server is unreachable, the first error says more.
     await endSessions(connection, [nameOf(attempt)]).catch(() => {})
-    throw error
+    throw (await stalled) ?? error
   }
 }
 

@@ -6,7 +6,7 @@ import { type Client, withClient } from '../postgres-common/connect.ts'
 import type { WalArchive } from './engine.ts'
 
 /** How long a segment may take to reach the archive before that is a fault of the archiver. */
-const ARCHIVE_MS = 120_000
+export const ARCHIVE_MS = 120_000
 /** PostgreSQL tries so often before it pauses for a minute. */
 const FAILURES = 3
 

@@ -1,0 +1,51 @@
+/** At its end pg_basebackup waits until its WAL is archived, and PostgreSQL sets no limit to that wait. */
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError } from '../../core/errors.ts'
+import type { DriverContext } from '../driver.ts'
+import { withClient } from '../postgres-common/connect.ts'
+import { endSessions } from '../postgres-logical/capture.ts'
+import { ARCHIVE_MS } from '../postgres-physical/switch-wal.ts'
+
+/**
+ * Ends the WAL sender of this name if it waits for an archiver that makes no progress, and resolves to the reason; to nothing once
+ * `signal` aborts. Failures are not counted: PostgreSQL tries again after a minute, and a backup of hours is worth that wait.
+ */
+export async function watchArchiver(
+  connection: string,
+  sender: string,
+  { signal, onProgress }: DriverContext,
+): Promise<HoldfastError | undefined> {
+  let last: { archived: string; at: number } | undefined
+  while (await delay(last ? 1_000 : 5_000, true, { signal }).catch(() => false)) {
+    // A refused connection must not end a backup that still runs: the next look tries again.
+    const archived = await archivedWhileWaiting(connection, sender).catch(() => undefined)
+    if (archived === undefined || signal.aborted) continue
+    if (archived !== last?.archived) last = { archived, at: performance.now() }
+    onProgress({ phase: 'wait for the archive' })
+    if (performance.now() - last.at < ARCHIVE_MS) continue
+    const isEnded = await endSessions(connection, [sender]).then(
+      () => true,
+      () => false,
+    )
+    if (isEnded) return stalled()
+  }
+  return undefined
+}
+
+/** How many files the server has archived so far; undefined unless the sender waits for the archiver. */
+async function archivedWhileWaiting(connection: string, sender: string): Promise<string | undefined> {
+  const { rows } = await withClient(connection, {}, (client) =>
+    client.query<{ archived: string }>(
+      `select archived_count::text as archived from pg_stat_archiver, pg_stat_activity
+       where application_name = $1 and wait_event = 'BackupWaitWalArchive'`,
+      [sender],
+    ),
+  )
+  return rows[0]?.archived
+}
+
+const stalled = () =>
+  new HoldfastError('ARCHIVE_UNHEALTHY', `Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_MS / 1000} s`, {
+    object: 'archive_command',
+    next: 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor',
+  })
