@@ -36,6 +36,11 @@ export function copyTarget(copy: string): { name: string; columns: string } {
 
 const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
 
+/** Some partitions are loaded through their parent, which has the rows of the others, too. */
+export const isLoadedDirectly = ({ schema, name, copy }: Entry): boolean =>
+  unquoted(copyTarget(copy).name) === unquoted(`${schema}.${name}`)
+const unquoted = (name: string): string => name.replaceAll('"', '')
+
 /** The directory format calls itself tar, whose files it has. */
 const FORMATS = { custom: 1, directory: 3 } as const
 

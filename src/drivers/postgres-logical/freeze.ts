@@ -7,7 +7,7 @@
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
 import { buffer } from 'node:stream/consumers'
-import { copyTarget, type Entry, NUMBER_BYTES } from './archive-head.ts'
+import { copyTarget, type Entry, isLoadedDirectly, NUMBER_BYTES } from './archive-head.ts'
 
 /** Bytes by which one statement may grow: a few words, and two names of 63 doubled quotes. */
 export const FREEZE_BYTES = 300
@@ -40,10 +40,6 @@ function freezing(head: Buffer, tables: readonly Entry[]): Buffer {
   }
   return Buffer.concat([...parts, head.subarray(from)])
 }
-
-/** Some partitions are loaded through their parent, which has the rows of the others, too. */
-const isLoadedDirectly = ({ schema, name, copy }: Entry): boolean => unquoted(copyTarget(copy).name) === unquoted(`${schema}.${name}`)
-const unquoted = (name: string): string => name.replaceAll('"', '')
 
 /** As an archive stores text: its length first. */
 function asText(text: string): Buffer {

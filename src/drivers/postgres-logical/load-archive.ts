@@ -14,9 +14,10 @@ import { largeTables, loadSideBySide, tablesToSplit } from './large-tables.ts'
 import { piecesOf } from './pieces.ts'
 import type { ReadySource } from './programs.ts'
 import { runRestore } from './refused.ts'
+import { prepareReload } from './refused-rows.ts'
 import { reloadRows } from './reload-rows.ts'
 import { holdsRowsOf, isRows, tablesCalled } from './rows-of.ts'
-import { type Archive, MISSING_ROWS, makeAgain, NOT_VALID } from './second-pass.ts'
+import { type Archive, MISSING_ROWS, makeAgain, missing, NOT_VALID } from './second-pass.ts'
 
 export interface ArchiveLoad {
   config: ReadySource
@@ -42,7 +43,8 @@ export interface LocalArchive extends Archive, Freezable {
 }
 
 interface Pass {
-  sections?: ('pre-data' | 'data' | 'post-data')[]
+  /** One at a time: what the second pass brings back has to be there before the next section. */
+  section?: 'pre-data' | 'data' | 'post-data'
   /** All of them by default. */
   entries?: readonly Entry[] | undefined
   /** The archive creates the database, too. */
@@ -53,12 +55,12 @@ interface Pass {
   frozen?: readonly Entry[]
 }
 
-const NO_TRIGGERS = { session_replication_role: 'replica' }
+export const NO_TRIGGERS = { session_replication_role: 'replica' }
 
 /** One run of pg_restore, and a second try of what it was refused. Gives a warning for each object that is not as it was. */
 export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
   const { config, connection, database, dir, jobs, quarantined, leaveOut } = load
-  const { sections = [], creates, unchecked, frozen = [] } = pass
+  const { section, creates, unchecked, frozen = [] } = pass
   const entries = leaveOut ? (pass.entries ?? archive.entries).filter((entry) => !leaveOut(entry)) : pass.entries
   const command = (args: string[], settings: Record<string, string>): Command => ({
     program: join(config.binDir, 'pg_restore'),
@@ -66,7 +68,8 @@ export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass
     env: loadEnvironment(connection, database, settings),
   })
   const into = `--dbname=${databaseArgument(database)}`
-  const args = [`--jobs=${jobs}`, ...(creates ? ['--create', '--dbname=template1'] : [into]), ...sections.map((one) => `--section=${one}`)]
+  const args = [`--jobs=${jobs}`, ...(creates ? ['--create', '--dbname=template1'] : [into])]
+  if (section) args.push(`--section=${section}`)
   if (quarantined) args.push('--no-tablespaces')
   const list = join(dir, 'wanted')
   if (entries) {
@@ -74,16 +77,22 @@ export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass
     args.push(`--use-list=${list}`)
   }
   const refused = await withFreeze(archive, frozen, () => runRestore(command(args, unchecked ? NO_TRIGGERS : {}), signal))
-  // In the place of the empty one that pg_dump has every reader set.
-  if (refused.some(({ table }) => table !== undefined))
-    await correctArchive(archive.head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write('RESET search_path;'))
   const loadRows = async ({ id, owner }: Entry) => {
     await writeFile(list, `${id};\n`)
     const asOwner = command([into, `--use-list=${list}`, ...(owner === '' ? [] : [`--role=${owner}`])], NO_TRIGGERS)
     return (await runRestore(asOwner, signal))[0]?.error
   }
-  const reload = { connection, database, entries: entries ?? archive.entries, load: loadRows, signal }
-  return [...(await reloadRows(reload, refused)), ...(await makeAgain(load, archive, refused))]
+  const { again, unknown } = await prepareReload(load, entries ?? archive.entries, refused)
+  const reload = () => reloadRows({ connection, database, load: loadRows, signal }, again)
+  const reloaded = again.length > 0 ? await withDatabasePath(archive, reload) : []
+  return [...reloaded, ...missing(unknown), ...(await makeAgain(load, archive, refused))]
+}
+
+/** Meanwhile the archive sets the search path of the database, in place of the empty one. */
+async function withDatabasePath<T>({ head, entries }: Archive, restore: () => Promise<T>): Promise<T> {
+  const write = (text = '') => correctArchive(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
+  await write('RESET search_path;')
+  return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
 }
 
 /** Rows, indexes and constraints, once the tables are there. */
@@ -109,7 +118,10 @@ async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: rea
   for (const table of tablesToSplit(wanted, data, load.jobs))
     if (await loadSideBySide(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
   const entries = left === archive.entries ? undefined : left
-  return restorePass(load, archive, { sections: ['data', 'post-data'], entries, frozen: largeTables(left, data) }, signal)
+  return [
+    ...(await restorePass(load, archive, { section: 'data', entries, frozen: largeTables(left, data) }, signal)),
+    ...(await restorePass(load, archive, { section: 'post-data', entries }, signal)),
+  ]
 }
 
 /** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: it gets its keys while it is empty. */
@@ -121,8 +133,9 @@ async function restoreKeysFirst(
 ): Promise<string[]> {
   const { keys = [], rest = [] } = Object.groupBy(wanted, ({ kind }) => (/^INDEX|^(?:FK )?CONSTRAINT/.test(kind) ? 'keys' : 'rest'))
   return [
-    ...(await restorePass(load, archive, { sections: ['post-data'], entries: keys }, signal)),
-    ...(await restorePass(load, archive, { sections: ['data', 'post-data'], entries: rest, unchecked: true }, signal)),
+    ...(await restorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
+    ...(await restorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),
+    ...(await restorePass(load, archive, { section: 'post-data', entries: rest }, signal)),
   ]
 }
 

@@ -1,6 +1,6 @@
 /**
  * Fills a database from an SQL script. psql stops at each error, and a new one goes on after it: one that went on by itself would
- * run the rows of a refused COPY as SQL. What was refused gets the same second pass as in an archive.
+ * run the rows of a refused COPY as SQL. What was refused gets the same second pass as in an archive, section by section.
  */
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
@@ -8,104 +8,106 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
 import { blankServerNotes } from '../postgres-common/server-notes.ts'
-import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import type { Entry } from './archive-head.ts'
-import { type ArchiveLoad, loadEnvironment } from './load-archive.ts'
+import { type ArchiveLoad, loadEnvironment, NO_TRIGGERS } from './load-archive.ts'
 import { type Refused, TROUBLE } from './refused.ts'
-import { reloadRows } from './reload-rows.ts'
-import { ScriptCursor } from './script-cursor.ts'
+import { type Reload, reloadRows } from './reload-rows.ts'
+import { ScriptCursor, sectionStarts } from './script-cursor.ts'
 import { makeAgain } from './second-pass.ts'
-import { fillViews } from './views.ts'
 
 /** Bytes of the script, and the lines to run before them. */
 interface Stretch {
   settings: string[]
   start: number
-  end?: number
+  end: number
 }
 
 interface Failure {
   /** In the stretch, where the statement or its rows end. */
   line: number
   error: string
-  statement: string
 }
 
 type RunStretch = (stretch: Stretch) => Promise<Failure | undefined>
 
 /** Gives a warning for each object that is not as it was. Throws PROCESS_FAILED if an INSERT or a large object is refused. */
 export async function loadScript(load: ArchiveLoad, file: string, signal: AbortSignal): Promise<string[]> {
-  const run: RunStretch = (stretch) => runPsql(load, file, stretch, signal)
+  const run = (stretch: Stretch) => runPsql(load, file, stretch, signal)
+  const first = await run({ settings: [], start: 0, end: Infinity })
+  if (!first) return []
   const cursor = new ScriptCursor(file)
-  const { definitions, tables } = await firstPass(cursor, run).finally(cursor.close)
-  const loadRows = async (entry: Entry) => {
-    const { settings, ...bytes } = (tables.find((table) => table.entry === entry) as RefusedRows).stretch
-    const role = entry.owner === '' ? 'none' : identifier(entry.owner)
-    const asOwner = `reset session authorization; ${NO_EVENT_TRIGGERS}; reset search_path; set role ${role};`
-    return (await run({ ...bytes, settings: [...settings, asOwner] }))?.error
+  const refusals: Refusals = { definitions: [], rows: new Map(), settings: new Set() }
+  const warnings: string[] = []
+  try {
+    await noteFailure(cursor, first, refusals)
+    for (const end of [...(await sectionStarts(file)), Infinity].filter((offset) => offset >= cursor.offset)) {
+      while (cursor.offset < end) {
+        const failure = await run({ settings: settingsAt(cursor, refusals), start: cursor.offset, end })
+        if (!failure) break
+        await noteFailure(cursor, failure, refusals)
+      }
+      await cursor.moveUntil(() => cursor.offset >= end)
+      warnings.push(...(await secondPass({ ...load, signal }, refusals, run)))
+    }
+    return warnings
+  } finally {
+    await cursor.close()
   }
-  const make = (chosen: RefusedEntry[], others: Refused[] = []) =>
-    makeAgain(load, { entries: chosen.flatMap(({ entry }) => entry ?? []) }, [...chosen, ...others])
-  const { before = [], after = [] } = Object.groupBy(definitions, ({ followsRows }) => (followsRows ? 'after' : 'before'))
-  return [
-    ...(await make(before)),
-    ...(await reloadRows({ ...load, entries: tables.map(({ entry }) => entry), load: loadRows, signal }, tables)),
-    ...(await make(after, tables)),
-    // The script has filled them from tables that were still empty.
-    ...(await fillViews(load, tables.length > 0 ? cursor.refreshes : [])),
-  ]
 }
 
-type RefusedEntry = Refused & { entry: Entry | undefined; followsRows: boolean }
-type RefusedRows = Refused & { entry: Entry; stretch: Stretch }
+interface Refusals {
+  definitions: (Refused & { entry: Entry | undefined })[]
+  rows: Map<Entry, Stretch>
+  settings: Set<string>
+}
 
-async function firstPass(cursor: ScriptCursor, run: RunStretch): Promise<{ definitions: RefusedEntry[]; tables: RefusedRows[] }> {
-  const definitions: RefusedEntry[] = []
-  const tables: RefusedRows[] = []
-  const skipped = new Set<string>()
-  const settings = () => cursor.settings().filter((line) => !skipped.has(line))
-  for (;;) {
-    const failure = await run({ settings: settings(), start: cursor.offset })
-    if (!failure) break
-    await cursor.moveTo(cursor.line + failure.line)
-    const { entry, rows } = cursor
-    const { error, statement } = failure
-    if (entry && rows?.end === cursor.offset) tables.push({ entry, error, table: entry.name, stretch: { ...rows, settings: settings() } })
-    else if (NEEDLESS.test(statement)) skipped.add(statement)
-    else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw cannotLoad(`line ${cursor.line}: ${error}`, false)
-    else definitions.push({ error, statement, entry: entry && { ...entry, sql: statement }, followsRows: tables.length > 0 })
+const settingsAt = (cursor: ScriptCursor, { settings }: Refusals): string[] => cursor.settings().filter((line) => !settings.has(line))
+
+/** Moves the cursor past the statement that failed. */
+async function noteFailure(cursor: ScriptCursor, { line, error }: Failure, refusals: Refusals): Promise<void> {
+  const last = cursor.line + line
+  await cursor.moveUntil(() => cursor.line >= last)
+  const { entry, start, offset: end } = cursor
+  const sql = Buffer.from(cursor.statement)
+  blankServerNotes(sql)
+  const statement = sql.toString('utf8').trim()
+  const final = () => cannotLoad(`line ${last}: ${error}`, false)
+  if (!cursor.isBetweenStatements) throw final()
+  if (entry && /^COPY [^(]*\..* FROM stdin;$/s.test(statement.replace(/"[^"]*"/g, 'name')))
+    refusals.rows.set({ ...entry, copy: statement }, { start, end, settings: settingsAt(cursor, refusals) })
+  else if (NEEDLESS.test(statement)) refusals.settings.add(statement)
+  else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw final()
+  else refusals.definitions.push({ error, statement, entry: entry && { ...entry, sql: statement } })
+}
+
+/** For what was refused since the last one. */
+async function secondPass(place: Omit<Reload, 'load'>, { definitions, rows }: Refusals, run: RunStretch): Promise<string[]> {
+  const load = async (entry: Entry) => {
+    const { settings, ...bytes } = rows.get(entry) as Stretch
+    const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : identifier(entry.owner)};`
+    return (await run({ ...bytes, settings: [...settings, asOwner] }))?.error
   }
-  if (tables.length > 0) await cursor.moveTo(Infinity)
-  return { definitions, tables }
+  const warnings = [
+    ...(await reloadRows({ ...place, load }, [...rows.keys()])),
+    ...(await makeAgain(place, { entries: definitions.flatMap(({ entry }) => entry ?? []) }, definitions.splice(0))),
+  ]
+  rows.clear()
+  return warnings
 }
 
 /** A setting of another version, nothing but a note of the server, or the schema that each new database has. */
 const NEEDLESS = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
 const STOPPED = 3
-const FAILED = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$[\s\S]*?^psql:<stdin>:\k<line>: STATEMENT: +(?<statement>[\s\S]*)/m
+const FAILED = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/m
 
-async function runPsql(load: ArchiveLoad, file: string, { settings, start, end = Infinity }: Stretch, signal: AbortSignal) {
+async function runPsql(load: ArchiveLoad, file: string, { settings, start, end }: Stretch, signal: AbortSignal) {
   const first = join(load.dir, 'settings')
   await writeFile(first, `${settings.join('\n')}\n`)
-  const args = [
-    '-X',
-    '-q',
-    '-w',
-    '--echo-errors',
-    '-v',
-    'ON_ERROR_STOP=1',
-    '-v',
-    'VERBOSITY=terse',
-    '-o',
-    '/dev/null',
-    '-f',
-    first,
-    '-f',
-    '-',
-  ]
-  const psql = { program: join(load.config.binDir, 'psql'), args, env: { ...loadEnvironment(load.connection, load.database), LC_ALL: 'C' } }
+  const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
+  const env = { ...loadEnvironment(load.connection, load.database, NO_TRIGGERS), LC_ALL: 'C' }
+  const psql = { program: join(load.config.binDir, 'psql'), args, env }
   const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
   const chain = startChain([psql], { stdin, signal })
   chain.stdout.resume()
@@ -122,11 +124,9 @@ async function runPsql(load: ArchiveLoad, file: string, { settings, start, end =
 }
 
 function failureIn(stderr: string): Failure {
-  const { line, error = stderr.trim().slice(-2000), statement = '' } = FAILED.exec(stderr)?.groups ?? {}
+  const { line, error = stderr.trim().slice(-2000) } = FAILED.exec(stderr)?.groups ?? {}
   if (line === undefined || TROUBLE.test(error)) throw cannotLoad(error, TROUBLE.test(error))
-  const sql = Buffer.from(statement)
-  blankServerNotes(sql)
-  return { line: Number(line), error: error.replace(/ at character \d+$/, ''), statement: sql.toString('utf8').trim() }
+  return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
 }
 
 const cannotLoad = (why: string, retryable: boolean): HoldfastError =>

@@ -76,7 +76,7 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
   const { archive, rows } = await fetchArchives(load, context)
   context.onProgress({ phase: 'restore' })
   return [
-    ...(await restorePass(load, archive, { sections: ['pre-data'], creates: makesItself(load) }, signal)),
+    ...(await restorePass(load, archive, { section: 'pre-data', creates: makesItself(load) }, signal)),
     // No section: large objects are made in another one than they are filled in.
     ...(rows ? await restorePass(load, rows, {}, signal) : []),
     ...(await restoreContents(load, archive, signal)),

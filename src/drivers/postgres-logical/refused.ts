@@ -13,7 +13,7 @@ export interface Refused {
 
 const SAID = /^pg_restore: error: ([\s\S]*?)(?=\n*^pg_restore: (?:error|warning): |\s*$(?![\s\S]))/gm
 const QUERY = /^could not execute query: ERROR: +(?<error>.*)$[\s\S]*?^(?:pg_restore: detail: )?Command was: (?<statement>[\s\S]*)$/m
-const ROWS = /^COPY failed for table "(?<table>.*?)": ERROR: +(?<error>.*)$/m
+const ROWS = /^COPY failed for table "(?<table>[\s\S]*?)": ERROR: +(?<error>.*)$/m
 /** Refused before the first row was sent. */
 const LOADS = /^(?:COPY|TRUNCATE ONLY) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 /** It would hit each object alike, and may have passed by the next try. */

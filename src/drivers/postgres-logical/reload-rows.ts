@@ -1,63 +1,50 @@
 /**
  * The second pass for rows: as the owner of the table, with the search path of the database, which the function of a check or of a
  * generated column may need. Whatever would keep the rows out is lifted meanwhile. Rows that still fail are named.
+ * It runs before the table has its indexes, triggers and policies.
  */
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
-import { copyTarget, type Entry, sqlNameOf } from './archive-head.ts'
-import type { Refused } from './refused.ts'
-import { type Lacking, missing, notValidWarning, type Place } from './second-pass.ts'
+import { NO_EVENT_TRIGGERS, withUsersPath } from '../postgres-common/session.ts'
+import { copyTarget, type Entry } from './archive-head.ts'
+import { type Lacking, missing, notValidWarning, type Place, tried } from './second-pass.ts'
 
 export interface Reload extends Place {
-  entries: readonly Entry[]
   /** Loads the rows of one as its owner, with the search path of the database and without triggers. Gives the server's error. */
   load(entry: Entry): Promise<string | undefined>
   signal: AbortSignal
 }
 
 /** Gives a warning for each table that stays without its rows, and for each check that is no longer valid. */
-export async function reloadRows(reload: Reload, refused: readonly Refused[]): Promise<string[]> {
-  const { entries: all, connection, database, signal } = reload
-  const errors = new Map(refused.flatMap(({ table, error }) => (table === undefined ? [] : [[table, error]])))
-  if (errors.size === 0) return []
-  const created = new Set(all.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
+export async function reloadRows(reload: Reload, entries: readonly Entry[]): Promise<string[]> {
+  const { connection, database, signal } = reload
+  if (entries.length === 0) return []
   return withClient(connection, { database, signal }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
     const dropped: Check[] = []
     const left: Lacking[] = []
-    for (const [table, error] of errors) {
-      const entries = await refusedEntries(client, all, table)
-      if (entries.length === 0) left.push({ statement: `rows of ${table}`, error })
-      for (const entry of entries) {
-        // That the table itself is missing was said already.
-        if (created.has(sqlNameOf(entry)) && !(await exists(client, entry))) continue
-        const failure = await withOwnerAllowed(client, entry, () => loadWithoutChecks(client, reload, entry, dropped))
-        if (failure !== undefined) left.push({ entry, error: failure })
-      }
+    for (const entry of entries) {
+      const error = await withOwnerAllowed(client, entry, () => loadWithoutChecks(client, reload, entry, dropped))
+      if (error !== undefined) left.push({ entry, error })
     }
     return [...(await addChecks(client, dropped)), ...missing(left)]
   })
 }
 
-/** pg_restore names a table without its schema: of several, they are those without rows. */
-async function refusedEntries(client: Client, entries: readonly Entry[], table: string): Promise<Entry[]> {
-  const called = entries.filter(({ kind, name }) => kind === 'TABLE DATA' && name === table)
-  if (called.length < 2) return called
-  const empty: Entry[] = []
-  for (const entry of called)
-    if (!(await exists(client, entry)) || (await client.query(`select from only ${sqlNameOf(entry)} limit 1`)).rowCount === 0)
-      empty.push(entry)
-  return empty
+/** No rows for a name that was not UTF-8 in the dump, and that the server cannot translate. */
+export async function lookUp<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
+  try {
+    return (await client.query<Row>(sql, values)).rows
+  } catch (error) {
+    if ((error as { code?: string }).code === '22P05') return []
+    throw error
+  }
 }
 
-const exists = async (client: Client, entry: Entry): Promise<boolean> =>
-  (await client.query('select where to_regclass($1) is not null', [sqlNameOf(entry)])).rowCount === 1
-
-/** An owner may be bound by row security, or lack rights on the table or its schema. */
+/** An owner may lack rights on the table or its schema. */
 async function withOwnerAllowed<T>(client: Client, { copy, owner }: Entry, load: () => Promise<T>): Promise<T> {
-  const { rows } = await client.query<{ lift: string; undo: string }>(
+  const rows = await lookUp<{ lift: string; undo: string }>(
+    client,
     `select format(lift, object, r.rolname) as lift, format(undo, object, r.rolname) as undo from pg_class c, pg_roles r, lateral (values
-       (c.relforcerowsecurity, c.oid::regclass::text, 'alter table %s no force row level security', 'alter table %s force row level security'),
        (not has_table_privilege(r.oid, c.oid, 'insert'), c.oid::regclass::text, 'grant insert on %s to %I', 'revoke insert on %s from %I'),
        (not has_schema_privilege(r.oid, c.relnamespace, 'usage'), c.relnamespace::regnamespace::text,
          'grant usage on schema %s to %I', 'revoke usage on schema %s from %I')) obstacle (applies, object, lift, undo)
@@ -71,9 +58,9 @@ async function withOwnerAllowed<T>(client: Client, { copy, owner }: Entry, load:
   return result
 }
 
-/** As SQL, but for the error. */
+/** Each field is SQL. */
 interface Check {
-  error: string
+  owner: string
   kind: 'table' | 'domain'
   object: string
   name: string
@@ -99,25 +86,28 @@ async function loadWithoutChecks(client: Client, { load }: Reload, entry: Entry,
 async function checksNamedIn(client: Client, entry: Entry, error: string): Promise<Check[]> {
   const { name, domain = null } = VIOLATED.exec(error)?.groups ?? {}
   if (name === undefined) return []
-  const { rows } = await client.query<Check>(
-    `with recursive family (oid) as (select $1::regclass::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
+  return lookUp<Check>(
+    client,
+    `with recursive family (oid) as (select to_regclass($1)::oid union select inhparent from pg_inherits join family on inhrelid = family.oid)
      select case when t.oid is null then 'table' else 'domain' end as kind, coalesce(t.oid::regtype::text, conrelid::regclass::text) as object,
        quote_ident(conname) as name, pg_get_constraintdef(c.oid) as definition, quote_nullable(obj_description(c.oid, 'pg_constraint')) as comment,
-       $4::text as error
+       coalesce(typowner, (select relowner from pg_class where oid = conrelid))::regrole::text as owner
      from pg_constraint c left join pg_type t on t.oid = contypid
      where contype = 'c' and conname = $2 and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
-    [sqlNameOf(entry), name, domain, error],
+    [copyTarget(entry.copy).name, name, domain],
   )
-  return rows
 }
 
-/** Gives a warning for each. */
+/** Gives a warning for each that rows still violate: one may have failed only because another table was empty. */
 async function addChecks(client: Client, dropped: readonly Check[]): Promise<string[]> {
+  const warnings: string[] = []
   // A child's own check before the one of the same name that it inherits.
-  for (const { kind, object, name, definition, comment } of dropped.toReversed()) {
+  for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)
+    const failure = await tried(client, `set local role ${owner}; ${withUsersPath(`alter ${kind} ${object} validate constraint ${name}`)}`)
+    if (failure !== undefined) warnings.push(notValidWarning(name, failure))
   }
-  return dropped.map(({ name, error }) => notValidWarning(name, error))
+  return warnings
 }

@@ -6,38 +6,42 @@ import { beginnings } from './script.ts'
 /** The comment before each object. */
 const HEADING =
   /^-- (?:Data for )?Name: (?<name>.*); Type: (?<kind>[A-Z ]+); Schema: (?<schema>.*); Owner: (?<owner>.*?)(?:; Tablespace: .*)?$/
-/** Before the first object. */
-const FIRST_SETTING = /^(?:SET \w+|SELECT pg_catalog\.set_config|\\restrict)/
-/** Between objects. */
-const LATER_SETTING = /^(?:SET (?:default_tablespace|default_table_access_method|search_path)(?= = .*;$)|(?:RE)?SET SESSION AUTHORIZATION)/
+const SETTING = /^(?:(?:RE)?SET \w+|SELECT pg_catalog\.set_config)/
+/** pg_dump indents the statements within a rule or a function. */
+const BEGINS_STATEMENT = /^(?!END;)[a-z]/i
 
 export class ScriptCursor {
   /** How many lines and bytes have been read. */
   line = 0
   offset = 0
-  /** The object that the last line belongs to. */
+  /** The object and the statement that the last line belongs to, and where the statement begins. */
   entry: Entry | undefined
-  /** Its COPY statement and rows, as bytes of the file; without `end` while the cursor is among them. */
-  rows: { start: number; end?: number } | undefined
-  /** The statements so far that fill materialized views. */
-  readonly refreshes: string[] = []
+  statement = ''
+  start = 0
   readonly #settings = new Map<string, string>()
   readonly #lines: ReturnType<typeof beginnings>
-  #previous = ''
+  #within: 'nothing' | 'statement' | 'rows' = 'nothing'
+  #quote = ''
 
   constructor(file: string) {
-    this.#lines = beginnings({ [Symbol.asyncIterator]: () => createReadStream(file)[Symbol.asyncIterator]() })
+    const chunks = { [Symbol.asyncIterator]: () => createReadStream(file)[Symbol.asyncIterator]() }
+    this.#lines = beginnings(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
 
-  /** To the end of this line, or of the rows that it belongs to: psql would run them as SQL. */
-  async moveTo(line: number): Promise<void> {
-    while (this.line < line || (this.rows && this.rows.end === undefined)) {
-      const next = await this.#lines.next()
-      if (next.done) return
-      this.#read(next.value.line.toString('utf8'), next.value.bytes)
+  /** Reads a line, and after a COPY all its rows: psql would run them as SQL. False at the end of the file. */
+  async next(): Promise<boolean> {
+    do {
+      const { done, value } = await this.#lines.next()
+      if (done) return false
+      this.#read(value.line.toString('utf8'))
       this.line += 1
-      this.offset += next.value.bytes
-    }
+      this.offset += value.bytes
+    } while (this.#within === 'rows')
+    return true
+  }
+
+  async moveUntil(isThere: () => boolean): Promise<void> {
+    while (!isThere()) if (!(await this.next())) return
   }
 
   /** Lines that put a new session into the state of one that has run the script so far. */
@@ -45,29 +49,55 @@ export class ScriptCursor {
 
   close = async (): Promise<void> => void (await this.#lines.return(undefined))
 
-  #read(text: string, bytes: number): void {
-    if (this.rows && this.rows.end === undefined) {
-      if (text === '\\.') this.rows.end = this.offset + bytes
-      return
-    }
-    const heading = this.#previous.startsWith('--') && HEADING.exec(text)?.groups
-    if (heading) {
-      this.entry = entryOf(heading, this.line)
-      this.rows = undefined
-    } else if (this.entry?.kind === 'TABLE DATA' && text.startsWith('COPY ')) {
-      this.entry.copy = text
-      this.rows = { start: this.offset }
-    } else if (this.entry?.kind === 'MATERIALIZED VIEW DATA' && /^REFRESH .*;$/.test(text)) this.refreshes.push(text)
-    else this.#noteSetting(text)
-    this.#previous = text
+  #read(text: string): void {
+    if (this.#within === 'rows') {
+      if (text === '\\.') this.#within = 'nothing'
+    } else if (this.#within === 'nothing' && /^(?:$|--|\\)/.test(text)) {
+      const heading = HEADING.exec(text)?.groups
+      if (heading) this.entry = entryOf(heading, this.line)
+      if (/^\\restrict \w+$/.test(text)) this.#settings.set('restrict', text)
+    } else this.#readSql(text)
   }
 
-  #noteSetting(text: string): void {
-    const name = this.entry ? this.#previous === '' && LATER_SETTING.exec(text)?.[0] : FIRST_SETTING.exec(text)?.[0]
-    // Only dumps from before 2018 change the search path; in a later one this is a line of a function.
-    const isInFunction = name === 'SET search_path' && this.#settings.has('SELECT pg_catalog.set_config')
-    if (name && !isInFunction) this.#settings.set(name.replace(/^RE/, ''), text)
+  #readSql(text: string): void {
+    if (this.#within === 'nothing' && BEGINS_STATEMENT.test(text)) [this.statement, this.start] = [text, this.offset]
+    else this.statement += `\n${text}`
+    this.#quote = quoteAfter(text, this.#quote)
+    this.#within = 'statement'
+    if (this.#quote !== '' || !text.endsWith(';')) return
+    this.#within = /^COPY .* FROM stdin;$/s.test(this.statement) ? 'rows' : 'nothing'
+    const name = SETTING.exec(this.statement)?.[0]
+    if (name) this.#settings.set(name.replace(/^RE/, ''), this.statement)
   }
+
+  /** False within a statement or its rows. */
+  get isBetweenStatements(): boolean {
+    return this.#within === 'nothing'
+  }
+}
+
+/** The quote that is open at the end of this line, or ''. pg_dump doubles a quote within quotes, which reads as two texts in a row. */
+function quoteAfter(text: string, before: string): string {
+  const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
+  for (let quote = before; ; ) {
+    const end = text.indexOf(quote, opening.lastIndex)
+    if (end < 0) return quote
+    opening.lastIndex = end + quote.length
+    quote = opening.exec(text)?.[0] ?? '--'
+    if (quote === '--') return ''
+  }
+}
+
+/** The offsets where a script's rows begin, and where the indexes, constraints and triggers after them begin. */
+export async function sectionStarts(file: string): Promise<number[]> {
+  const cursor = new ScriptCursor(file)
+  const starts: number[] = []
+  for (const isData of [true, false]) {
+    await cursor.moveUntil(() => /^(?:TABLE DATA|SEQUENCE SET)$/.test(cursor.entry?.kind ?? '') === isData)
+    starts.push(cursor.offset)
+  }
+  await cursor.close()
+  return starts
 }
 
 function entryOf({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): Entry {

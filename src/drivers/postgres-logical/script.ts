@@ -36,11 +36,14 @@ const NEWLINE = 10
 const END_OF_ROWS = Buffer.from('\\.')
 
 /** The beginning of each line, and its whole length. */
-export async function* beginnings(stream: AsyncIterable<Buffer>): AsyncGenerator<{ line: Buffer; bytes: number }> {
+export async function* beginnings(
+  stream: AsyncIterable<Buffer>,
+  most = () => MOST_OF_LINE,
+): AsyncGenerator<{ line: Buffer; bytes: number }> {
   let kept: Buffer[] = []
   let bytes = 0
   const take = (piece: Buffer) => {
-    if (bytes < MOST_OF_LINE) kept.push(piece.subarray(0, MOST_OF_LINE - bytes))
+    if (bytes < most()) kept.push(piece.subarray(0, most() - bytes))
     bytes += piece.length
   }
   for await (const chunk of stream) {

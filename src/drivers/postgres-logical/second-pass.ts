@@ -26,7 +26,6 @@ export async function makeAgain(place: Place, archive: Pick<Archive, 'entries'>,
   const definitions = refused.filter(({ statement }) => statement !== undefined)
   if (definitions.length === 0) return []
   const entries = new Map(archive.entries.map((entry) => [entry.sql.trim(), entry]))
-  const hadEmptyTables = refused.some(({ table }) => table !== undefined)
   return withClient(place.connection, { database: place.database }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
     const notValid: string[] = []
@@ -34,8 +33,6 @@ export async function makeAgain(place: Place, archive: Pick<Archive, 'entries'>,
     for (let waiting = definitions; ; ) {
       const left: Refused[] = []
       for (const one of waiting) {
-        // The rows that a foreign key did not find may have been loaded since.
-        if (hadEmptyTables && BROKEN.test(one.error) && (await tried(client, one.statement ?? '')) === undefined) continue
         const { error, warning } = await makeOne(client, one, entries.get(one.statement ?? '')?.owner ?? '')
         if (warning !== undefined) notValid.push(warning)
         if (error !== undefined) left.push({ ...one, error })
@@ -86,7 +83,7 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
 }
 
 /** All statements of one query are one transaction: a role that was taken is given back. */
-const tried = (client: Client, sql: string): Promise<string | undefined> => client.query(sql).then(() => undefined, messageOf)
+export const tried = (client: Client, sql: string): Promise<string | undefined> => client.query(sql).then(() => undefined, messageOf)
 
 export interface Lacking {
   entry?: Entry | undefined

@@ -1,0 +1,91 @@
+/** The second pass of a restore brings back what the first one could not, and changes nothing else. */
+import { join } from 'node:path'
+import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
+import { lookUp } from '../../scripts/toolbox/find.ts'
+import { createCluster, POSTGRES_BIN, postgresBin } from '../../scripts/toolbox/postgres.ts'
+import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
+import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
+import { run } from '../../src/process/run.ts'
+import { contextFor, failures } from '../conformance/driver.ts'
+import { closeLogicalCases, cluster, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
+
+const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
+  create function by_path() returns int language sql immutable as 'select one()';`
+const LOOKS_LIKE_SQL = `E'it''s\\n\\nSET SESSION AUTHORIZATION DEFAULT; create table public.was_run ();\\n--\\n-- Data for Name: q; Type: TABLE DATA; Schema: public; Owner: -\\nCOPY public.q FROM stdin;\\n'`
+
+/** Partitions by the hash of an enum are loaded through their parent. */
+const tenant = (schema: string, check: string) =>
+  `create schema ${schema}; create table ${schema}.m (e letter ${check}) partition by hash (e);
+   ${[0, 1, 2, 3, 4, 5].map((n) => `create table ${schema}.m${n} partition of ${schema}.m for values with (modulus 6, remainder ${n});`).join('')}
+   insert into ${schema}.m select unnest(enum_range(null::letter));`
+
+const TRAPS = {
+  'a trigger that always fires': `create table k (n int check (by_path() = 1)); create table audit (n int);
+    create function note() returns trigger language plpgsql as 'begin insert into public.audit values (1); return new; end';
+    create trigger note before insert on k for each row execute function note(); alter table k enable always trigger note; insert into k values (1);`,
+  'a check that reads a table which is loaded later': `create function in_k(int) returns bool language sql as 'select $1 in (table k)';
+    create table early (n int check (in_k(n))); insert into early values (1);`,
+  'default privileges that are younger than a table': `create table s (n int, m int generated always as (n + by_path()) stored);
+    insert into s values (1); alter default privileges grant select on tables to public;`,
+  'statements that are long, or have others inside': `create view long as select n, '${'x'.repeat(70_000)}'::text as x from s;
+    create function both_of() returns int language sql begin atomic select 1; select n from s; end; comment on table s is ${LOOKS_LIKE_SQL};`,
+  'a name of two lines': `create table "a\nb" ("c\nd" int check (by_path() = 1)); insert into "a\nb" values (1);`,
+  'partitions with the same names': `create type letter as enum ('a', 'b', 'c', 'd', 'e', 'f', 'g');
+    ${tenant('refused', 'check (by_path() = 1)')} ${tenant('healthy', '')}`,
+  'an event trigger and a materialized view': `create materialized view v as table k;
+    create function noted() returns event_trigger language plpgsql as 'begin insert into public.audit values (2); end';
+    create event trigger noted on ddl_command_end execute function noted();`,
+}
+const ALL = [BY_PATH, ...Object.values(TRAPS)].join('\n')
+
+beforeAll(async () => {
+  await openLogicalCases()
+  await cluster.query('create database traps')
+  await cluster.query(ALL, 'traps')
+})
+afterAll(closeLogicalCases)
+
+it.each(['database', 'plain'] as const)('a second pass adds no row, no right and no table: from the part %s', async (part) => {
+  const { assertions, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), 'table v')
+  expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1 }]])
+})
+
+it.skipIf(!lookUp('postgres-18'))('a script goes on after a refused COPY also with a psql that skips its rows', async () => {
+  const newer = await createCluster({ dbname: 'traps', version: 18 })
+  onTestFinished(() => newer.destroy())
+  await newer.query(
+    `${ALL} create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
+     create table a_lost (note text default gone('')); insert into a_lost values ('a'), ('b');
+     update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
+    'traps',
+  )
+  const { assertions } = await roundTrip(driverOf({ binDir: postgresBin(18), parts: ['plain', 'globals'] }, newer.connection('traps')))
+  expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
+})
+
+it('duplicates cost a table its unique index, and none of its rows', async () => {
+  await cluster.query('create database twice')
+  const key = (value: string) =>
+    `create or replace function key(int) returns int language plpgsql immutable as 'begin return ${value}; end'`
+  await cluster.query(
+    `${BY_PATH} create table k (n int check (by_path() = 1)); insert into k values (1), (2); ${key('$1')}; create unique index once on k (key(n)); ${key('1')}`,
+    'twice',
+  )
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k')
+  expect([rows, warnings]).toEqual([[{ count: 2 }], [expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/)]])
+})
+
+it('the text of a row in a script with INSERT statements is never taken for SQL', async () => {
+  for (const name of ['letters', 'loaded']) await cluster.query(`create database ${name}`)
+  await cluster.query(
+    `create table up (n int primary key); create table letters (n int references up, note text); alter table up enable row level security;
+     set session_replication_role = replica; insert into letters values (1, ${LOOKS_LIKE_SQL})`,
+    'letters',
+  )
+  const file = join(root, 'inserts.sql')
+  await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['--inserts', `--file=${file}`, cluster.connection('letters')] })
+  const load = { config: { binDir: POSTGRES_BIN }, connection: cluster.connection('loaded'), database: 'loaded', dir: root } as ArchiveLoad
+  expect(await loadScript(load, file, contextFor().signal)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
+  const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
+  expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
+})
