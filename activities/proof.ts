@@ -111,9 +111,13 @@ export function createProofActivities(services: Services) {
   }
 }
 
-/** What a program refuses it will refuse on the day of need, too: that is an answer, and stands in the record. */
+/**
+ * A fault of the recovery point is recorded as a failed check; a fault of the worker is only thrown. `details.isDataAtFault` tells
+ * them apart where the code cannot. Damaged and missing objects are left to the workflow, which looks for a replica.
+ */
 function orRefused(error: unknown): { refused: Assertion } {
-  if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED' || error.retryable) throw error
+  if (!(error instanceof HoldfastError) || error.retryable) throw error
+  if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
   return { refused: { name: 'restore', ok: false, expected: 'everything comes back', actual: error.message } }
 }
 

@@ -82,7 +82,10 @@ async function deepLook(look: (depth: ProofDepth) => Promise<VerificationResult>
   try {
     return await look(depth)
   } catch (error) {
-    if (!isDeep(depth) || rootFailure(error).code !== 'INTEGRITY' || !patched('copies')) throw error
+    if (!isDeep(depth)) throw error
+    const { code } = rootFailure(error)
+    const isDamaged = (code === 'INTEGRITY' && patched('copies')) || (code === 'NOT_FOUND' && patched('missing-object'))
+    if (!isDamaged) throw error
     await look('read')
     throw error
   }

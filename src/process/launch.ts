@@ -36,6 +36,7 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true } = 
     throw new HoldfastError('PROCESS_FAILED', `Cannot run ${describe(command)}: its working folder ${cwd} does not exist`, {
       object: cwd,
       retryable: false,
+      details: { isDataAtFault: false },
     })
   const child = spawn(program, args, { cwd, env: environment(command, user), stdio, detached: true })
   // Where the kernel refuses to start it, the reason comes later, as an event.

@@ -1,14 +1,18 @@
-/** Shallow proofs of physical points, through the workflows: the engine is asked, and what it lacks is told. */
-import { readdir, readFile, rename, writeFile } from 'node:fs/promises'
+/** Proofs of physical points, through the workflows: the engine is asked, and what it lacks is told. */
+import { chmod, readdir, readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import { createProofActivities } from '../../activities/proof.ts'
 import type { Services } from '../../activities/services.ts'
 import type { Catalog } from '../../src/catalog/catalog.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { soundestOf } from '../../src/core/points.ts'
 import type { Manifest, Proof, Reference } from '../../src/core/records.ts'
+import { run } from '../../src/process/run.ts'
 import { catalogOn } from '../support/catalog.ts'
 import { createPhysicalSource, type PhysicalSource, STANZA } from '../support/physical.ts'
+import { failing } from '../support/workflows/failing.ts'
 import { endOf, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -48,9 +52,10 @@ async function prove(id: string, depth: Proof['depth'], drive: object = source.d
     catalog: async () => catalog,
     driver,
     repositoryDriver: driver,
+    scratchRoot: () => source.root,
   } as unknown as Services
   const { proveRestore } = createProofActivities(services)
-  return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), proveRestore }), async () => {
+  return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...failing({ proveRestore }) }), async () => {
     const input = { source: 'orders', recoveryPoint: id, depth }
     const workflowId = `proof-${++serial}`
     const run = await stage.client.workflow.start('verifyRestore', { taskQueue: 'holdfast', workflowId, args: [input] })
@@ -143,6 +148,74 @@ describe('a proof of a physical point', () => {
       expect(await prove(OTHER, depth)).toMatchObject({ code: 'VERIFY_FAILED' })
       expect(await failed(OTHER)).toContain(`backup ${referenceOf(OTHER).label}`)
     }
+  })
+})
+
+describe('a recovery point whose restore failed', () => {
+  let day = 10
+  /** The full backup once more, as the newest recovery point. */
+  async function publish(change: (full: Manifest) => Partial<Manifest> = () => ({})): Promise<string> {
+    const full = points.get(FULL) as Manifest
+    const id = `202602${++day}_120000_full`
+    await catalog.publishManifest({ ...full, id, artifacts: [], createdAt: new Date().toISOString(), ...change(full) })
+    return id
+  }
+  async function archived(wal: string | undefined): Promise<string> {
+    const archive = join(source.root, 'repo/archive')
+    return join(archive, (await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`)) ?? 'none')
+  }
+  const chosen = async () => soundestOf(await catalog.listPoints('orders'))?.id
+  const throwing = (error: HoldfastError) => ({ ...source.driver, restore: () => Promise.reject(error) })
+  let verified: string
+  beforeAll(async () => {
+    verified = await publish()
+    expect(await prove(verified, 'restore')).toMatchObject({ ok: true })
+  })
+
+  test('is never preferred to a verified one: a program refuses it', async () => {
+    await prove(await publish(), 'restore', throwing(new HoldfastError('PROCESS_FAILED', 'refused', { retryable: false })))
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is never preferred to a verified one: its WAL does not reach its mark', async () => {
+    const id = await publish(({ consistency }) => ({ consistency: { ...consistency, restorePoint: 'never set' } }))
+    expect(await prove(id, 'restore')).toMatchObject({ code: 'VERIFY_FAILED' })
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is never preferred to a verified one: its first WAL segment is missing', async () => {
+    const [file, aside] = [await archived(referenceOf(FULL).walStart), join(source.root, 'segment')]
+    await rename(file, aside)
+    onTestFinished(() => rename(aside, file))
+    const id = await publish()
+    await prove(id, 'restore')
+    expect(await newest(id)).toMatchObject({ ok: false })
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is never preferred to a verified one: its backup is missing', async () => {
+    const id = await publish(() => ({ reference: { ...referenceOf(FULL), label: '20200101-000000F' } }))
+    expect(await prove(id, 'restore')).toMatchObject({ code: 'NOT_FOUND' })
+    expect((await newest(id))?.ok).toBe(false)
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is not blamed for a fault of the worker', async () => {
+    const id = await publish()
+    const noFolder = await run({ program: 'true', args: [], cwd: join(source.root, 'gone') }).catch((error) => error)
+    const codes = ['SPACE_SHORT', 'KEY_MISSING', 'TOOL_MISSING', 'STORE_UNREACHABLE', 'CANCELLED'] as const
+    for (const error of [...codes.map((code) => new HoldfastError(code, code, { retryable: false })), noFolder])
+      await prove(id, 'restore', throwing(error))
+    expect(await catalog.proofsOf('orders', id)).toEqual([])
+  })
+
+  test('is not blamed for WAL that the worker cannot read, which PostgreSQL takes for the end of the archive', async () => {
+    const id = await publish()
+    const file = await archived(points.get(FULL)?.artifacts.at(-1)?.part.slice('wal/'.length))
+    await chmod(file, 0)
+    onTestFinished(() => chmod(file, 0o640))
+    expect(await prove(id, 'restore')).toMatchObject({ code: 'TARGET_NOT_REACHED' })
+    expect(await chosen()).toBe(id)
   })
 })
 

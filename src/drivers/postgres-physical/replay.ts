@@ -25,6 +25,10 @@ export interface ReplayLog {
   endedEarly?: boolean
   beforeConsistency?: boolean
   promoted?: boolean
+  /** restore_command failed, which PostgreSQL takes for the end of the archive. */
+  hasFetchFailed?: boolean
+  /** PostgreSQL says that the WAL does not make the files of the backup consistent. */
+  isInconsistent?: boolean
   /** Settings that the source raised after the backup, with the values it has. */
   raised: Record<string, string>
   complaints: string[]
@@ -65,6 +69,9 @@ function note(log: ReplayLog, line: string): void {
   if (/recovery ended before configured recovery target was reached/.test(line)) log.endedEarly = true
   if (/requested recovery stop point is before consistent recovery point/.test(line)) log.beforeConsistency = true
   if (/archive recovery complete/.test(line)) log.promoted = true
+  if (/ERROR: \[\d+\]|^(cp|mv): /.test(line)) log.hasFetchFailed = true
+  if (/could not locate required checkpoint|WAL ends before (end of|consistent)|references to invalid pages/.test(line))
+    log.isInconsistent = true
   const raised = /(\w+) = \d+ is a lower setting than on the primary server, where its value was (\d+)/.exec(line)
   if (raised) log.raised[raised[1] as string] = raised[2] as string
   if (/(ERROR|FATAL|PANIC|WARN)/.test(line)) log.complaints = [...log.complaints, line].slice(-COMPLAINTS)
@@ -140,7 +147,14 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
   const where = log.redoDone
     ? `replay ended at ${log.redoDone}${log.lastCommit ? `, its last commit at ${log.lastCommit}` : ', with no commit'}`
     : 'nothing was replayed'
-  const details = { stoppedAt: log.redoDone, lastCommit: log.lastCommit, lastWal: log.lastRestored, complaints: log.complaints }
+  const isDataAtFault = !log.hasFetchFailed && (log.endedEarly || log.isInconsistent)
+  const details = {
+    stoppedAt: log.redoDone,
+    lastCommit: log.lastCommit,
+    lastWal: log.lastRestored,
+    complaints: log.complaints,
+    isDataAtFault,
+  }
   if (log.beforeConsistency)
     return new HoldfastError('TARGET_OUT_OF_RANGE', 'the target is before the end of the backup that replay began with', {
       object,
