@@ -3,8 +3,10 @@ import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
 import type { Manifest, Reference } from '../core/records.ts'
+import { linkShortPath } from '../drivers/common/short-path.ts'
 import type { ArtifactSource } from '../drivers/driver.ts'
 import { giveTo, makeFolder, postgresUser } from '../drivers/postgres-common/folder.ts'
+import { socketDirOf } from '../drivers/postgres-common/instance.ts'
 import { installGuard } from '../drivers/postgres-physical/install-guard.ts'
 import { createPgbackrest } from '../drivers/postgres-physical/pgbackrest.ts'
 import { configFromReference } from '../drivers/postgres-physical/pgbackrest-config.ts'
@@ -53,11 +55,12 @@ export async function restoreCluster(
     // The old stanza stays as it was, whatever becomes of this copy.
     archive_mode: 'off',
     ...ALONE,
-    unix_socket_directories: join(into, 'socket'),
+    unix_socket_directories: socketDirOf(into),
     listen_addresses: '',
     port: PORT,
   }
   await writeSettings(dataDir, settings, undefined)
+  await linkShortPath(into)
   return { files: [dataDir, configFile], next: await startCommands({ dataDir, into, user }) }
 }
 

@@ -1,7 +1,9 @@
 /** How a restored cluster is started by hand, and how one connects to it then. */
 import { access, appendFile, constants, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { shortPath } from '../drivers/common/short-path.ts'
 import { giveTo } from '../drivers/postgres-common/folder.ts'
+import { socketDirOf } from '../drivers/postgres-common/instance.ts'
 import { programsFor } from '../drivers/postgres-common/programs.ts'
 import { readControlData, settingsToFollow } from '../drivers/postgres-physical/controldata.ts'
 import { shellWord } from '../core/shell.ts'
@@ -21,9 +23,13 @@ export async function startCommands({ dataDir, into, user }: Restored): Promise<
   const major = await majorOf(dataDir)
   const found = await programsOf(major)
   const program = (name: string) => shellWord(join(found ?? debianFolder(major), name))
-  const socket = join(into, 'socket')
+  const socket = socketDirOf(into)
+  const link = shortPath(into)
   return [
     `# PostgreSQL ${major}. It accepts only connections through the socket in ${socket}; to change that, set listen_addresses in ${join(dataDir, 'postgresql.auto.conf')}`,
+    ...(link === into
+      ? []
+      : [`# That path is a link, because the folder is too long for a socket. If a reboot removes it: ln -sT ${shellWord(into)} ${link}`]),
     `# To stop before a mistake, first add recovery_target_time = '2026-01-15 12:00:00+00' and recovery_target_action = 'promote' to that file`,
     ...(found ? [] : [`# PostgreSQL ${major} is not installed on this machine: install it, then restore again`]),
     `${as}${program('pg_ctl')} -D ${shellWord(dataDir)} -l ${shellWord(join(into, 'log'))} -t 3600 -w start`,
