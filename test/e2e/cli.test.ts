@@ -1,11 +1,12 @@
 /** The command line against a whole stack: a pair, S3, DNS, Temporal and a worker; each verb as a user types it. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
 import { postgresCommand, reachableFolder } from '../../scripts/toolbox/postgres.ts'
 import { queuesOf } from '../../src/cli/doctor/temporal.ts'
+import { unlinkShortPath } from '../../src/drivers/common/short-path.ts'
 import { withClient } from '../support/session.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -284,6 +285,21 @@ describe('points', { timeout: 300_000 }, () => {
     expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
   })
 
+  it('a restore with a refused object names it and exits with 3, and the instance stays and answers', async () => {
+    await stack.pair.primary.query(`create table orphans (id bigint references writes);
+      set local session_replication_role = replica; insert into orphans values (-1)`)
+    const { id } = await ask<{ id: string }>(0, 'backup', LOGICAL)
+    await stack.pair.primary.query('drop table orphans')
+    const restored = await ask<{ instance: string; connection: string; warnings: string[] }>(3, 'restore', LOGICAL, id)
+    expect(restored.warnings.join()).toContain('orphans_id_fkey')
+    const { rows } = await withClient(restored.connection, {}, (client) =>
+      client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
+    )
+    expect(rows).toEqual([{ id: -1, writes: 1000 }])
+    await ask(0, 'discard', LOGICAL, restored.instance)
+    await ask(0, 'delete', LOGICAL, id, '--confirm', id)
+  })
+
   it('over the live database it needs the fingerprint', async () => {
     expect(await refused('restore', LOGICAL, '--in-place')).toMatchObject({ code: 'CONFIRM_MISMATCH', exitCode: 4 })
   })
@@ -328,6 +344,16 @@ describe('a physical point', { timeout: 400_000 }, () => {
     expect(await standing()).toBe('shop: would lose at most unknown (objective: 15 min), a restore takes unknown (objective: 1 h)')
     await ask(0, 'verify', PHYSICAL, taken.at(-1) ?? '')
     expect(await standing()).toMatch(/^shop: would lose at most [1-9].* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)
+  })
+
+  it('gives one dropped table back as it was at a time', async () => {
+    const { primary } = stack.pair
+    await primary.query('create table visits (id int primary key); insert into visits values (1)')
+    const [now] = await primary.query('select to_json(clock_timestamp()) as time')
+    await primary.query('insert into visits values (2)')
+    await primary.query('drop table visits')
+    await ask(0, 'restore', PHYSICAL, '--table', 'visits', '--time', String(now?.['time']), '--into', 'visits_before')
+    expect(await primary.query('select id from visits_before')).toEqual([{ id: 1 }])
   })
 
   it('before the window there is nothing to recover', async () => {
@@ -384,8 +410,9 @@ describe('without Temporal', { timeout: 400_000 }, () => {
     expect(await stack.pair.primary.query('select count(*)::int as rows from writes', 'copy')).toEqual([{ rows: 1000 }])
   })
 
-  it('a cluster comes back from the bare bucket, and runs by the command that was printed', async () => {
-    const into = join(out, 'cluster')
+  it('a cluster comes back from the bare bucket, into a folder too long for a socket, and runs by the command that was printed', async () => {
+    const into = join(out, 'cluster-'.repeat(15))
+    onTestFinished(() => unlinkShortPath(into))
     const done = await answer<{ next: string[] }>([...offline, '--into', into, PHYSICAL], 0, env)
     const [start = '', connect = ''] = done.next.filter((line) => !line.startsWith('#'))
     await run({ program: 'bash', args: ['-c', start], cwd: '/' }, { timeoutMs: 180_000 })
