@@ -3,6 +3,7 @@ import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
   CreateMultipartUploadCommand,
+  ListMultipartUploadsCommand,
   ListPartsCommand,
   type S3Client,
   UploadPartCommand,
@@ -162,16 +163,21 @@ function refusal(context: S3Context, key: string, error: unknown): unknown {
 /** A part that was still on its way when the upload was aborted may bring it back: aborted until the store no longer knows it. */
 export async function abortS3Upload({ client, bucket, full, problem }: S3Context, key: string, id: string): Promise<void> {
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
+  // SeaweedFS 4.18 lists the parts of an upload that is gone as those of an empty one.
+  const isListed = async () => {
+    const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: at.Key }))
+    return Uploads.some(({ UploadId }) => UploadId === id)
+  }
   for (let tries = 1; ; tries++) {
     await client.send(new AbortMultipartUploadCommand(at)).catch((error: unknown) => {
       if (factsOf(error).status !== 404) throw problem(error, 'abort the upload of', key)
     })
     await delay(ABORT_LOOK_MS * tries)
     // Where it may not be asked, the sweep of stale uploads finds what is left.
-    const there = await client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(
-      () => true,
-      () => false,
-    )
+    const there = await client
+      .send(new ListPartsCommand({ ...at, MaxParts: 1 }))
+      .then(({ Parts = [] }) => Parts.length > 0 || isListed())
+      .catch(() => false)
     if (!there) return
     if (tries === ABORT_TRIES)
       throw new HoldfastError('STORE_UNREACHABLE', `Cannot abort the upload of ${key}: it still exists after ${tries} attempts`, {

@@ -86,8 +86,9 @@ export function createS3Store(options: S3Options): Store {
           .catch((error: unknown) => {
             throw problem(error, 'list the uploads of', prefix)
           })
+        // SeaweedFS 4.18 gives no time. An upload of unknown age may still run, and must not be swept.
         for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
-          yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date(0) }
+          yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date() }
         marker =
           page.IsTruncated && page.NextKeyMarker ? { KeyMarker: page.NextKeyMarker, UploadIdMarker: page.NextUploadIdMarker } : undefined
       }

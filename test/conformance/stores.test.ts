@@ -18,8 +18,8 @@ async function folder(): Promise<StoreUnderTest> {
   return { store: await createFolderStore(dir), stop: () => rm(dir, { recursive: true }) }
 }
 
-async function s3(): Promise<StoreUnderTest> {
-  const server = await startS3()
+async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {
+  const server = await startS3({ program })
   await server.createBucket('backups')
   const { endpoint, caFile, accessKeyId, secretAccessKey } = server
   const store = createS3Store({
@@ -42,7 +42,8 @@ async function ssh(): Promise<StoreUnderTest> {
 
 storeConformance('memory', memory, { keepsChecksum: true })
 storeConformance('folder', folder, { keepsChecksum: false })
-storeConformance('s3 over TLS', s3, { keepsChecksum: true, strict: lookUp('versitygw') !== undefined })
+for (const program of (['versitygw', 'weed'] as const).filter(lookUp))
+  storeConformance(`s3 over TLS (${program})`, () => s3(program), { keepsChecksum: true, strict: program === 'versitygw' })
 // A session for each write: its listing has no pages.
 storeConformance('ssh', ssh, { keepsChecksum: false, many: 120 })
 storeConformance(
