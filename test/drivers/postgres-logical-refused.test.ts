@@ -289,3 +289,17 @@ it('an archive that cannot be read is not tried again', async () => {
   const command = { program: join(POSTGRES_BIN, 'pg_restore'), args: ['--file=-', join(root, 'noise')] }
   await expect(runRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
 })
+
+it('a role that only row security keeps out is told that, and no grant that it has already', async () => {
+  await cluster.query('create database secured')
+  await cluster.query(
+    'create role bound login in role pg_read_all_data; create table t (); alter table t enable row level security',
+    'secured',
+  )
+  const connection = formatConnection({ ...parseConnection(cluster.connection('secured')), user: 'bound' })
+  const { findings } = await driverOf({}, connection).preflight(contextFor())
+  expect(findings.find(({ name }) => name === 'grants')).toMatchObject({
+    detail: '"bound" may not read everything in public.t (row security)',
+    next: 'alter role "bound" bypassrls',
+  })
+})

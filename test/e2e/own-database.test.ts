@@ -19,7 +19,7 @@ beforeAll(async () => {
   dir = await reachableFolder('holdfast-own-')
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
-  await cluster.query(`create role backup login password 'secret' in role pg_read_all_data`)
+  await cluster.query(`create role backup login bypassrls password 'secret' in role pg_read_all_data`)
   // As docs/sources.md says of databases with large objects.
   await cluster.query('alter role backup set lo_compat_privileges = on')
   const hba = ['local all all trust', 'host all postgres 127.0.0.0/8 trust', 'host all all 127.0.0.0/8 scram-sha-256']

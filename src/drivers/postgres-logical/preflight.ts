@@ -131,13 +131,14 @@ async function grantsFinding(client: Client, relations: Relation[]): Promise<Fin
         ? `grant select on ${name} to ${role}`
         : `alter role ${role} bypassrls`,
   )
+  if (rows.some(({ usage, read }) => !usage || !read)) statements.push(`for all tables at once: grant pg_read_all_data to ${role}`)
+  const unread = rows.map(({ name, hidden }) => (hidden ? `${name} (row security)` : name)).join(', ')
   return {
     name: 'grants',
     ok: rows.length === 0,
     required: true,
-    detail:
-      rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${rows.map(({ name }) => name).join(', ')}`,
-    next: `${[...new Set(statements)].join('; ')}; for everything at once: grant pg_read_all_data to ${role}`,
+    detail: rows.length === 0 ? `${role} may read all tables` : `${role} may not read everything in ${unread}`,
+    next: [...new Set(statements)].join('; '),
   }
 }
 
