@@ -26,8 +26,9 @@ const FINAL =
 
 /** Runs it; gives what the server refused, in the order of the archive. */
 export async function runRestore(command: Command, signal: AbortSignal): Promise<Refused[]> {
-  const { exitCode, stderr } = await run(command, { signal, accept: [0, 1] })
+  const { exitCode, stderr: printed } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return []
+  const stderr = untangled(printed)
   const refused = refusedIn(stderr)
   const wentOn = /^pg_restore: warning: errors ignored on restore: \d+$/m.test(stderr)
   const trouble = refused.find(({ error }) => TROUBLE.test(error))
@@ -39,6 +40,12 @@ export async function runRestore(command: Command, signal: AbortSignal): Promise
     retryable: trouble !== undefined || !FINAL.test(said) || TROUBLE.test(said),
   })
 }
+
+/** Each job writes "pg_restore: ", "error: " and its message one by one, so those of two jobs mix. Before 15, entries are named in between. */
+const untangled = (stderr: string): string =>
+  stderr
+    .replace(/^(?:pg_restore: |error: )*(?:from TOC entry \d+; .*|while (?:INITIALIZING|PROCESSING TOC|FINALIZING):)\n/gm, '')
+    .replace(/^(?:pg_restore: |error: )*(?=could not execute query: |COPY failed for table ")/gm, 'pg_restore: error: ')
 
 function refusedIn(stderr: string): Refused[] {
   return [...stderr.matchAll(SAID)].flatMap(([, said = '']): Refused[] => {
