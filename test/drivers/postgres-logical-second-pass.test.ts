@@ -89,3 +89,55 @@ it('the text of a row in a script with INSERT statements is never taken for SQL'
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
 })
+
+it('a row that reads like an error of pg_restore runs no statement, doubles no row and costs no constraint', async () => {
+  const refusal = (sql: string) => `pg_restore: error: could not execute query: ERROR:  no\nCommand was: ${sql}`
+  const forged = [
+    refusal('create table public.was_run ();'),
+    refusal('ALTER TABLE public.up OWNER TO pg_monitor;'),
+    'pg_restore: warning: ',
+  ]
+  await cluster.query('create database forged')
+  await cluster.query(
+    `create table up (key text primary key); create table down (key text references up); create table once as select 1 as n;
+     set session_replication_role = replica;
+     insert into down values ('\npg_restore: error: COPY failed for table "once": ERROR:  no\n${forged.join('\n')}')`,
+    'forged',
+  )
+  const { rows } = await roundTrip(
+    driverOf({}, cluster.connection('forged')),
+    `select to_regclass('was_run') as run, (select count(*)::int from once), (select convalidated from pg_constraint where contype = 'f'),
+       relowner = 'pg_monitor'::regrole as taken from pg_class where relname = 'up'`,
+  )
+  expect(rows).toEqual([{ run: null, count: 1, convalidated: false, taken: false }])
+})
+
+it('nothing is lost when many jobs are refused at the same time, and their messages mix', async () => {
+  const table = (n: number) =>
+    `create table t${n} (n int primary key check (loud(n) = 1)); insert into t${n} values (1); create index i${n} on t${n} (loud(n));
+     comment on index i${n} is 'refused'; comment on constraint t${n}_pkey on t${n} is 'not refused';`
+  await cluster.query('create database chorus')
+  await cluster.query(
+    `create function loud(int) returns int language plpgsql immutable as $$ begin
+       if current_schema is not null or current_query() ~ '^ANALYZE' then return 1; end if;
+       perform pg_sleep(0.1 - extract(epoch from clock_timestamp()) % 0.1);
+       raise 'no search path' using detail = repeat('long ', 50000); end $$;
+     ${Array.from({ length: 12 }, (_, n) => table(n)).join('\n')}`,
+    'chorus',
+  )
+  const { assertions, warnings } = await roundTrip(driverOf({ jobs: 4 }, cluster.connection('chorus')))
+  expect([warnings, failures(assertions)]).toEqual([[], []])
+})
+
+it('what the second pass creates has its owner, who may have no right to create it', async () => {
+  await cluster.query('create database owned')
+  await cluster.query(
+    `${BY_PATH} create role keeper; create table s (n int generated always as (by_path()) stored, id serial); create view v as table s;
+     create function f(s) returns int language sql security definer as 'select 1';
+     alter table s owner to keeper; alter view v owner to keeper; alter function f owner to keeper`,
+    'owned',
+  )
+  const owned = `select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole`
+  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('owned')), owned)
+  expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ count: 4 }]])
+})

@@ -5,6 +5,10 @@
 import { isUtf8 } from 'node:buffer'
 import { identifier } from '../postgres-common/sql.ts'
 
+export type Section = 'pre-data' | 'data' | 'post-data'
+/** By their numbers in an archive. */
+const SECTIONS: Record<number, Section> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
+
 export interface Entry {
   id: number
   /** In the catalogue of the source; of rows, that of their table. */
@@ -22,6 +26,12 @@ export interface Entry {
   file: string
   /** Ids of the entries that it depends on. */
   needs: number[]
+  /** Of a comment or a right, that of its object. Entries of a script have neither this nor the next two. */
+  section?: Section
+  /** The statement that removes it. */
+  drop?: string
+  /** Empty for that of the database. */
+  tablespace?: string
 }
 
 /** `"schema"."name"`. */
@@ -83,7 +93,7 @@ export function readHead(correct: Correct, placeOf: PlaceOf = () => undefined): 
       }
       while (entries.length < archive.expected) {
         const cursor = cursorOf(pending, at)
-        entries.push(readEntry(cursor, archive, correct, placeOf))
+        entries.push({ section: entries.at(-1)?.section ?? 'pre-data', ...readEntry(cursor, archive, correct, placeOf) })
         at = cursor.at
       }
     } catch (error) {
@@ -164,12 +174,13 @@ function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct,
   const oid = Number(cursor.text())
   const name = cursor.text()
   const kind = cursor.text()
-  cursor.number()
+  const section = SECTIONS[cursor.number()]
   const sql = cursor.text((text) => correct(text, kind))
-  cursor.text()
+  const drop = cursor.text()
   const copy = cursor.text()
   const schema = cursor.text()
-  for (const _ of ['tablespace', 'access method']) cursor.text()
+  const tablespace = cursor.text()
+  cursor.text()
   if (minor >= 16) cursor.number()
   const owner = cursor.text()
   cursor.text()
@@ -177,7 +188,7 @@ function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct,
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   const file = format === FORMATS.directory ? cursor.text() : ''
   if (format === FORMATS.custom) cursor.place(placeOf(id))
-  return { id, oid, kind, name, schema, owner, sql, copy, file, needs }
+  return { id, oid, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
 }
 
 const OFFSET_BYTES = 8

@@ -7,13 +7,15 @@ import type { Command } from '../../process/command.ts'
 import { withDatabase } from '../postgres-common/connect.ts'
 import { programEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
-import { type Entry, sqlNameOf } from './archive-head.ts'
+import { type Entry, type Section, sqlNameOf } from './archive-head.ts'
 import { correctArchive } from './correct-archive.ts'
 import { type Freezable, withFreeze } from './freeze.ts'
 import { largeTables, loadSideBySide, tablesToSplit } from './large-tables.ts'
+import { isKey, restoreInParallel } from './parallel.ts'
 import { piecesOf } from './pieces.ts'
 import type { ReadySource } from './programs.ts'
 import { runRestore } from './refused.ts'
+import { refusedDefinitions } from './refused-definitions.ts'
 import { prepareReload } from './refused-rows.ts'
 import { reloadRows } from './reload-rows.ts'
 import { holdsRowsOf, isRows, tablesCalled } from './rows-of.ts'
@@ -44,48 +46,60 @@ export interface LocalArchive extends Archive, Freezable {
 
 interface Pass {
   /** One at a time: what the second pass brings back has to be there before the next section. */
-  section?: 'pre-data' | 'data' | 'post-data'
+  section?: Section
   /** All of them by default. */
   entries?: readonly Entry[] | undefined
   /** The archive creates the database, too. */
-  creates?: boolean
+  creates?: boolean | undefined
   /** Foreign keys are there already, and the rows that they refer to are not. */
-  unchecked?: boolean
+  unchecked?: boolean | undefined
   /** Rows to load with COPY FREEZE. */
   frozen?: readonly Entry[]
 }
 
 export const NO_TRIGGERS = { session_replication_role: 'replica' }
 
-/** One run of pg_restore, and a second try of what it was refused. Gives a warning for each object that is not as it was. */
+/**
+ * Restores what takes long with several jobs, the rest with one, and tries again what that one was refused. Gives a warning for
+ * each object that is not as it was.
+ */
 export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
-  const { config, connection, database, dir, jobs, quarantined, leaveOut } = load
   const { section, creates, unchecked, frozen = [] } = pass
-  const entries = leaveOut ? (pass.entries ?? archive.entries).filter((entry) => !leaveOut(entry)) : pass.entries
-  const command = (args: string[], settings: Record<string, string>): Command => ({
-    program: join(config.binDir, 'pg_restore'),
-    args: ['--no-password', ...args, archive.path],
-    env: loadEnvironment(connection, database, settings),
+  const place = { ...load, signal }
+  const restore = async (run: Run) => runRestore(await restoreCommand(load, archive, { creates, unchecked, ...run }), signal)
+  if (archive.entries.length === 0) return missing((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
+
+  const wanted = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
+  const inParallel = async (entries: readonly Entry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
+  const { rest, refused } = await withFreeze(archive, frozen, async () => {
+    const entries = load.jobs > 1 ? await restoreInParallel(place, wanted, inParallel) : wanted
+    return { rest: entries, refused: entries.length > 0 ? (await restore({ entries })).refused : [] }
   })
-  const into = `--dbname=${databaseArgument(database)}`
-  const args = [`--jobs=${jobs}`, ...(creates ? ['--create', '--dbname=template1'] : [into])]
-  if (section) args.push(`--section=${section}`)
+
+  const loadRows = async (entry: Entry) =>
+    (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], unchecked: true })).refused[0]?.error
+  const rows = await prepareReload(place, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
+  const reloaded = rows.again.length > 0 ? await withDatabasePath(archive, () => reloadRows({ ...place, load: loadRows }, rows.again)) : []
+  const definitions = refusedDefinitions(rest, refused)
+  return [...reloaded, ...missing([...rows.unknown, ...definitions.unknown]), ...(await makeAgain(load, definitions.again))]
+}
+
+type Run = Pick<Pass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
+
+async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Run): Promise<Command> {
+  const { config, connection, database, dir, quarantined } = load
+  const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (quarantined) args.push('--no-tablespaces')
-  const list = join(dir, 'wanted')
-  if (entries) {
-    await writeFile(list, entries.map(({ id }) => `${id};\n`).join(''))
+  if (run.entries) {
+    const list = join(dir, 'wanted')
+    await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
-  const refused = await withFreeze(archive, frozen, () => runRestore(command(args, unchecked ? NO_TRIGGERS : {}), signal))
-  const loadRows = async ({ id, owner }: Entry) => {
-    await writeFile(list, `${id};\n`)
-    const asOwner = command([into, `--use-list=${list}`, ...(owner === '' ? [] : [`--role=${owner}`])], NO_TRIGGERS)
-    return (await runRestore(asOwner, signal))[0]?.error
+  return {
+    program: join(config.binDir, 'pg_restore'),
+    args: ['--no-password', ...args, path],
+    env: { ...loadEnvironment(connection, database, run.unchecked ? NO_TRIGGERS : {}), LC_ALL: 'C' },
   }
-  const { again, unknown } = await prepareReload(load, entries ?? archive.entries, refused)
-  const reload = () => reloadRows({ connection, database, load: loadRows, signal }, again)
-  const reloaded = again.length > 0 ? await withDatabasePath(archive, reload) : []
-  return [...reloaded, ...missing(unknown), ...(await makeAgain(load, archive, refused))]
 }
 
 /** Meanwhile the archive sets the search path of the database, in place of the empty one. */
@@ -117,10 +131,9 @@ async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: rea
   let left = wanted
   for (const table of tablesToSplit(wanted, data, load.jobs))
     if (await loadSideBySide(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
-  const entries = left === archive.entries ? undefined : left
   return [
-    ...(await restorePass(load, archive, { section: 'data', entries, frozen: largeTables(left, data) }, signal)),
-    ...(await restorePass(load, archive, { section: 'post-data', entries }, signal)),
+    ...(await restorePass(load, archive, { section: 'data', entries: left, frozen: largeTables(left, data) }, signal)),
+    ...(await restorePass(load, archive, { section: 'post-data', entries: left }, signal)),
   ]
 }
 
@@ -131,7 +144,7 @@ async function restoreKeysFirst(
   wanted: readonly Entry[],
   signal: AbortSignal,
 ): Promise<string[]> {
-  const { keys = [], rest = [] } = Object.groupBy(wanted, ({ kind }) => (/^INDEX|^(?:FK )?CONSTRAINT/.test(kind) ? 'keys' : 'rest'))
+  const { keys = [], rest = [] } = Object.groupBy(wanted, (entry) => (isKey(entry) ? 'keys' : 'rest'))
   return [
     ...(await restorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
     ...(await restorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),

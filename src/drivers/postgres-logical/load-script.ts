@@ -11,10 +11,10 @@ import { blankServerNotes } from '../postgres-common/server-notes.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import type { Entry } from './archive-head.ts'
 import { type ArchiveLoad, loadEnvironment, NO_TRIGGERS } from './load-archive.ts'
-import { type Refused, TROUBLE } from './refused.ts'
+import { TROUBLE } from './refused.ts'
 import { type Reload, reloadRows } from './reload-rows.ts'
 import { ScriptCursor, sectionStarts } from './script-cursor.ts'
-import { makeAgain } from './second-pass.ts'
+import { type Definition, makeAgain } from './second-pass.ts'
 
 /** Bytes of the script, and the lines to run before them. */
 interface Stretch {
@@ -57,7 +57,7 @@ export async function loadScript(load: ArchiveLoad, file: string, signal: AbortS
 }
 
 interface Refusals {
-  definitions: (Refused & { entry: Entry | undefined })[]
+  definitions: Definition[]
   rows: Map<Entry, Stretch>
   settings: Set<string>
 }
@@ -78,7 +78,7 @@ async function noteFailure(cursor: ScriptCursor, { line, error }: Failure, refus
     refusals.rows.set({ ...entry, copy: statement }, { start, end, settings: settingsAt(cursor, refusals) })
   else if (NEEDLESS.test(statement)) refusals.settings.add(statement)
   else if (/^(?:COPY|INSERT) /i.test(statement) || entry?.kind === 'BLOBS') throw final()
-  else refusals.definitions.push({ error, statement, entry: entry && { ...entry, sql: statement } })
+  else refusals.definitions.push({ error, statement, entry })
 }
 
 /** For what was refused since the last one. */
@@ -88,10 +88,7 @@ async function secondPass(place: Omit<Reload, 'load'>, { definitions, rows }: Re
     const asOwner = `reset session authorization; reset search_path; set role ${entry.owner === '' ? 'none' : identifier(entry.owner)};`
     return (await run({ ...bytes, settings: [...settings, asOwner] }))?.error
   }
-  const warnings = [
-    ...(await reloadRows({ ...place, load }, [...rows.keys()])),
-    ...(await makeAgain(place, { entries: definitions.flatMap(({ entry }) => entry ?? []) }, definitions.splice(0))),
-  ]
+  const warnings = [...(await reloadRows({ ...place, load }, [...rows.keys()])), ...(await makeAgain(place, definitions.splice(0)))]
   rows.clear()
   return warnings
 }
@@ -100,7 +97,7 @@ async function secondPass(place: Omit<Reload, 'load'>, { definitions, rows }: Re
 const NEEDLESS = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
 const STOPPED = 3
-const FAILED = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/m
+const FAILED = /^psql:<stdin>:(?<line>\d+): ERROR: +(?<error>.*)$/gm
 
 async function runPsql(load: ArchiveLoad, file: string, { settings, start, end }: Stretch, signal: AbortSignal) {
   const first = join(load.dir, 'settings')
@@ -124,7 +121,10 @@ async function runPsql(load: ArchiveLoad, file: string, { settings, start, end }
 }
 
 function failureIn(stderr: string): Failure {
-  const { line, error = stderr.trim().slice(-2000) } = FAILED.exec(stderr)?.groups ?? {}
+  const [first, other] = stderr.matchAll(FAILED)
+  // A warning before the error may quote a row that reads like an error in another line.
+  const certain = first?.index === 0 || !other ? first : undefined
+  const { line, error = stderr.trim().slice(-2000) } = certain?.groups ?? {}
   if (line === undefined || TROUBLE.test(error)) throw cannotLoad(error, TROUBLE.test(error))
   return { line: Number(line), error: error.replace(/ at character \d+$/, '') }
 }

@@ -1,14 +1,14 @@
-/** Which entries of an archive have to be loaded again: pg_restore names a table without its schema. */
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
+/** Which entries of an archive have to be loaded again: pg_restore names a table without its schema, and a quoted row may name any. */
+import type { Client } from '../postgres-common/connect.ts'
 import { copyTarget, type Entry, isLoadedDirectly, sqlNameOf } from './archive-head.ts'
+import { isEmpty, type Place, withLoadSession } from './load-session.ts'
 import type { Refused } from './refused.ts'
 import { lookUp } from './reload-rows.ts'
-import type { Lacking, Place } from './second-pass.ts'
+import type { Lacking } from './second-pass.ts'
 
-/** None of the rows of `again` is in the database afterwards. `unknown` are refusals that fit no entry. */
+/** None of the rows of `again` is in the database afterwards. `unknown` are refusals that no second try would help. */
 export async function prepareReload(
-  { connection, database }: Place,
+  place: Place,
   entries: readonly Entry[],
   refused: readonly Refused[],
 ): Promise<{ again: Entry[]; unknown: Lacking[] }> {
@@ -20,25 +20,23 @@ export async function prepareReload(
   const unknown: Lacking[] = []
   for (const [table, refusals] of Map.groupBy(ofRows, (one) => one.table)) {
     const called = data.filter(({ name }) => name === table)
-    const isCertain = called.length <= refusals.length
-    const found = isCertain ? called : await withClient(connection, { database }, (client) => withoutRows(client, called, data))
+    const found = await withLoadSession(place, (client) => withoutRows(client, called, data))
     for (const entry of found) again.add(entry)
-    const statement = table === undefined ? 'a part of the dump' : `rows of ${table}`
-    unknown.push(...refusals.slice(found.length).map(({ error }) => ({ statement, error })))
+    const entry = called.length === 1 ? called[0] : undefined
+    unknown.push(...refusals.slice(found.length).map((one) => ({ ...one, entry })))
   }
   return { again: data.filter((entry) => again.has(entry)), unknown }
 }
 
 /** Rows that are loaded through a parent land in other partitions than they came from: all of those are emptied. */
 async function withoutRows(client: Client, called: readonly Entry[], data: readonly Entry[]): Promise<Entry[]> {
-  await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
   const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(({ copy }) => copyTarget(copy).name))
   const empty: Entry[] = []
   for (const entry of new Set([...called, ...data.filter(({ copy }) => parents.has(copyTarget(copy).name))])) {
     const table = sqlNameOf(entry)
     if ((await lookUp(client, 'select where to_regclass($1) is not null', [table])).length === 0) continue
     if (!isLoadedDirectly(entry)) await client.query(`delete from only ${table}`)
-    if ((await client.query(`select from only ${table} limit 1`)).rowCount === 0) empty.push(entry)
+    if (await isEmpty(client, table)) empty.push(entry)
   }
   return empty
 }

@@ -1,4 +1,7 @@
-/** What pg_restore says of the objects that a server refused. It goes on after each; only trouble of the server or the host ends a restore. */
+/**
+ * What pg_restore says of the objects that a server refused. It goes on after each; only trouble of the server or the host ends a restore.
+ * Its messages quote rows, and a row may read like a message: what is found here is looked up in the archive, and never run.
+ */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
@@ -11,9 +14,10 @@ export interface Refused {
   table?: string
 }
 
-const SAID = /^pg_restore: error: ([\s\S]*?)(?=\n*^pg_restore: (?:error|warning): |\s*$(?![\s\S]))/gm
-const QUERY = /^could not execute query: ERROR: +(?<error>.*)$[\s\S]*?^(?:pg_restore: detail: )?Command was: (?<statement>[\s\S]*)$/m
-const ROWS = /^COPY failed for table "(?<table>[\s\S]*?)": ERROR: +(?<error>.*)$/m
+const MESSAGE = /^pg_restore: (?!detail: )/m
+const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
+/** The last one: it comes after the quoted rows. */
+const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Refused before the first row was sent. */
 const LOADS = /^(?:COPY|TRUNCATE ONLY) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 /** It would hit each object alike, and may have passed by the next try. */
@@ -24,16 +28,15 @@ export const TROUBLE =
 const FINAL =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
-/** Runs it; gives what the server refused, in the order of the archive. */
-export async function runRestore(command: Command, signal: AbortSignal): Promise<Refused[]> {
-  const { exitCode, stderr: printed } = await run(command, { signal, accept: [0, 1] })
-  if (exitCode === 0) return []
-  const stderr = untangled(printed)
-  const refused = refusedIn(stderr)
-  const wentOn = /^pg_restore: warning: errors ignored on restore: \d+$/m.test(stderr)
+/** Runs it; gives what the server refused, in the order of the archive. Of several jobs only `isClean` can be relied on. */
+export async function runRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: Refused[] }> {
+  const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
+  if (exitCode === 0) return { isClean: true, refused: [] }
+  const refused = stderr.split(MESSAGE).flatMap(refusedIn)
+  if (truncated) refused.push({ error: 'pg_restore reported more errors than can be read' })
+  const wentOn = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
   const trouble = refused.find(({ error }) => TROUBLE.test(error))
-  // None is left where a server only did not know a setting of newer programs.
-  if (wentOn && !trouble && stderr.match(SAID)) return refused
+  if (wentOn && !trouble) return { isClean: false, refused }
   const said = (trouble?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
   throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${said}`, {
     object: command.program,
@@ -41,20 +44,14 @@ export async function runRestore(command: Command, signal: AbortSignal): Promise
   })
 }
 
-/** Each job writes "pg_restore: ", "error: " and its message one by one, so those of two jobs mix. Before 15, entries are named in between. */
-const untangled = (stderr: string): string =>
-  stderr
-    .replace(/^(?:pg_restore: |error: )*(?:from TOC entry \d+; .*|while (?:INITIALIZING|PROCESSING TOC|FINALIZING):)\n/gm, '')
-    .replace(/^(?:pg_restore: |error: )*(?=could not execute query: |COPY failed for table ")/gm, 'pg_restore: error: ')
-
-function refusedIn(stderr: string): Refused[] {
-  return [...stderr.matchAll(SAID)].flatMap(([, said = '']): Refused[] => {
-    const { error = said, statement, table } = (QUERY.exec(said) ?? ROWS.exec(said))?.groups ?? {}
-    // A setting of newer programs: the usual one will do.
-    if (/^SET \w+ = /.test(statement ?? '')) return []
-    const { quoted, plain } = LOADS.exec(statement ?? '')?.groups ?? {}
-    const unfilled = quoted?.replaceAll('""', '"') ?? plain
-    if (unfilled !== undefined) return [{ error, table: unfilled }]
-    return [{ error, ...(statement !== undefined && { statement: statement.trim() }), ...(table !== undefined && { table }) }]
-  })
+function refusedIn(message: string): Refused[] {
+  const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
+  const statement = COMMAND.exec(message)?.[1]?.trim()
+  const ofRows = table === undefined ? [] : [{ error, table }]
+  if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : ofRows
+  // A setting of newer programs: the usual one will do.
+  if (/^SET \w+ = /.test(statement)) return ofRows
+  const { quoted, plain } = LOADS.exec(statement)?.groups ?? {}
+  const unfilled = quoted?.replaceAll('""', '"') ?? plain
+  return [...ofRows, unfilled === undefined ? { error, statement } : { error, table: unfilled }]
 }

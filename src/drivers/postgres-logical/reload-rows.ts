@@ -3,10 +3,11 @@
  * generated column may need. Whatever would keep the rows out is lifted meanwhile. Rows that still fail are named.
  * It runs before the table has its indexes, triggers and policies.
  */
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { NO_EVENT_TRIGGERS, withUsersPath } from '../postgres-common/session.ts'
+import type { Client } from '../postgres-common/connect.ts'
+import { withUsersPath } from '../postgres-common/session.ts'
 import { copyTarget, type Entry } from './archive-head.ts'
-import { type Lacking, missing, notValidWarning, type Place, tried } from './second-pass.ts'
+import { type Place, withLoadSession } from './load-session.ts'
+import { type Lacking, missing, notValidWarning, tried } from './second-pass.ts'
 
 export interface Reload extends Place {
   /** Loads the rows of one as its owner, with the search path of the database and without triggers. Gives the server's error. */
@@ -16,10 +17,8 @@ export interface Reload extends Place {
 
 /** Gives a warning for each table that stays without its rows, and for each check that is no longer valid. */
 export async function reloadRows(reload: Reload, entries: readonly Entry[]): Promise<string[]> {
-  const { connection, database, signal } = reload
   if (entries.length === 0) return []
-  return withClient(connection, { database, signal }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+  return withLoadSession(reload, async (client) => {
     const dropped: Check[] = []
     const left: Lacking[] = []
     for (const entry of entries) {

@@ -3,11 +3,11 @@
  * its owner, and without asking rows to keep a constraint that they break. What still fails is named, and the rest is there.
  */
 import { messageOf } from '../../core/errors.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
-import { NO_EVENT_TRIGGERS, withUsersPath } from '../postgres-common/session.ts'
+import type { Client } from '../postgres-common/connect.ts'
+import { withUsersPath } from '../postgres-common/session.ts'
 import { identifier } from '../postgres-common/sql.ts'
 import type { Entry } from './archive-head.ts'
-import type { Refused } from './refused.ts'
+import { type Place, withLoadSession } from './load-session.ts'
 
 export interface Archive {
   /** The file, or the table of contents of a folder. */
@@ -16,29 +16,25 @@ export interface Archive {
   entries: readonly Entry[]
 }
 
-export interface Place {
-  connection: string
-  database: string
+export interface Definition extends Lacking {
+  /** Taken from the dump, never from a message. */
+  statement: string
 }
 
 /** Makes definitions as far as the server and the rows allow; gives a warning for each that is not as it was. */
-export async function makeAgain(place: Place, archive: Pick<Archive, 'entries'>, refused: readonly Refused[]): Promise<string[]> {
-  const definitions = refused.filter(({ statement }) => statement !== undefined)
+export async function makeAgain(place: Place, definitions: readonly Definition[]): Promise<string[]> {
   if (definitions.length === 0) return []
-  const entries = new Map(archive.entries.map((entry) => [entry.sql.trim(), entry]))
-  return withClient(place.connection, { database: place.database }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+  return withLoadSession(place, async (client) => {
     const notValid: string[] = []
     // One may need another.
     for (let waiting = definitions; ; ) {
-      const left: Refused[] = []
+      const left: Definition[] = []
       for (const one of waiting) {
-        const { error, warning } = await makeOne(client, one, entries.get(one.statement ?? '')?.owner ?? '')
+        const { error, warning } = await makeOne(client, one)
         if (warning !== undefined) notValid.push(warning)
         if (error !== undefined) left.push({ ...one, error })
       }
-      if (left.length === 0 || left.length === waiting.length)
-        return [...notValid, ...missing(left.map((one) => ({ ...one, entry: entries.get(one.statement ?? '') })))]
+      if (left.length === 0 || left.length === waiting.length) return [...notValid, ...missing(left)]
       waiting = left
     }
   })
@@ -55,21 +51,21 @@ const BROKEN = /violates (?:foreign key|check) constraint|is violated by some ro
 /** Trying an index over a large table once more would only take time. */
 const FINAL = /could not create unique index/
 
-async function makeOne(client: Client, { statement = '', error }: Refused, owner: string): Promise<{ error?: string; warning?: string }> {
+async function makeOne(client: Client, { statement, error: first, entry }: Definition): Promise<{ error?: string; warning?: string }> {
   // A statement in another encoding has lost letters on its way here.
-  if (FINAL.test(error) || statement.includes('\uFFFD')) return { error }
-  if (BROKEN.test(error)) {
-    const failure = await addNotValid(client, statement)
-    const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'
-    return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
-  }
-  const asOwner = owner === '' ? [] : [`set role ${identifier(owner)}; ${withUsersPath(statement)}; set role none`]
-  let failure: string | undefined
+  if (statement.includes('\uFFFD')) return { error: first }
+  const asOwner = entry?.owner ? [`set role ${identifier(entry.owner)}; ${withUsersPath(statement)}; set role none`] : []
+  let error = first
   for (const way of [statement, ...asOwner, withUsersPath(statement)]) {
-    failure = await tried(client, way)
+    if (FINAL.test(error) || BROKEN.test(error)) break
+    const failure = await tried(client, way)
     if (failure === undefined) return {}
+    error = failure
   }
-  return { error: failure ?? error }
+  if (!BROKEN.test(error)) return { error }
+  const failure = await addNotValid(client, statement)
+  const name = /ADD CONSTRAINT ("(?:[^"]|"")+"|\S+)/.exec(statement)?.[1] ?? 'a constraint'
+  return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
 }
 
 /** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: each of its partitions gets it then. */
@@ -88,6 +84,8 @@ export const tried = (client: Client, sql: string): Promise<string | undefined> 
 export interface Lacking {
   entry?: Entry | undefined
   statement?: string
+  /** Of rows that have no entry. */
+  table?: string
   error: string
 }
 
@@ -103,8 +101,8 @@ export function missing(lacking: readonly Lacking[]): string[] {
   ]
 }
 
-function nameOf({ entry, statement = '' }: Lacking): string {
-  if (!entry) return statement.split('\n')[0]?.slice(0, 100) ?? ''
+function nameOf({ entry, statement, table }: Lacking): string {
+  if (!entry) return statement?.split('\n')[0]?.slice(0, 100) ?? (table === undefined ? 'a part of the dump' : `rows of ${table}`)
   const { kind, schema, name } = entry
   return `${kind === 'TABLE DATA' ? 'rows of' : kind.toLowerCase()} ${schema === '' ? '' : `${schema}.`}${name}`
 }

@@ -3,11 +3,12 @@
  * not bring, like another server or a search path. One that cannot be filled is said, and no reason to give up the rest.
  */
 import { messageOf } from '../../core/errors.ts'
-import { type Client, withClient } from '../postgres-common/connect.ts'
+import type { Client } from '../postgres-common/connect.ts'
 import { correctArchive } from './correct-archive.ts'
+import { type Place, withLoadSession } from './load-session.ts'
 import type { Archive } from './second-pass.ts'
 import { blankServerNotes } from '../postgres-common/server-notes.ts'
-import { NO_EVENT_TRIGGERS, withUsersPath } from '../postgres-common/session.ts'
+import { withUsersPath } from '../postgres-common/session.ts'
 
 /** Takes out of an archive what a server would refuse, and the filling of materialized views: these statements are in `views`. */
 export async function makeLoadable(head: string): Promise<Archive & { views: string[] }> {
@@ -25,19 +26,11 @@ export async function makeLoadable(head: string): Promise<Archive & { views: str
 
 const PUBLIC = 'CREATE SCHEMA public;'
 
-interface Place {
-  connection: string
-  database: string
-  /** A copy to look at: it logs in to no other server. */
-  quarantined?: boolean
-}
-
-/** Gives a warning for each that stays empty. One view may read another, so in rounds. */
-export async function fillViews({ connection, database, quarantined }: Place, views: readonly string[] | 'all'): Promise<string[]> {
+/** Gives a warning for each that stays empty. One view may read another, so in rounds. A `quarantined` copy logs in to no other server. */
+export async function fillViews(place: Place & { quarantined?: boolean }, views: readonly string[] | 'all'): Promise<string[]> {
   if (views.length === 0) return []
-  return withClient(connection, { database }, async (client) => {
-    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    if (quarantined)
+  return withLoadSession(place, async (client) => {
+    if (place.quarantined)
       await client.query(`select set_config(name, 'foreign-table', false) from pg_settings where name = 'restrict_nonsystem_relation_kind'`)
     for (let waiting = views === 'all' ? await emptyViews(client) : views; ; ) {
       const failures: { statement: string; error: unknown }[] = []

@@ -1,0 +1,21 @@
+/** Holdfast's own sessions in a database that is being restored. */
+import { type Client, withClient } from '../postgres-common/connect.ts'
+import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
+
+export interface Place {
+  connection: string
+  database: string
+  signal?: AbortSignal
+}
+
+/** The session may write, whatever the restored settings and event triggers say. */
+export function withLoadSession<T>({ connection, database, signal }: Place, use: (client: Client) => Promise<T>): Promise<T> {
+  return withClient(connection, { database, ...(signal && { signal }) }, async (client) => {
+    await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
+    return use(client)
+  })
+}
+
+/** Rows that an extension brought with it do not count. `table` is SQL. */
+export const isEmpty = async (client: Client, table: string): Promise<boolean> =>
+  (await client.query(`select from only ${table} where xmin not in (select xmin from pg_extension) limit 1`)).rowCount === 0
