@@ -105,6 +105,19 @@ describe('a dump from before Holdfast', () => {
     })
   })
 
+  it('that an older pg_dump made of a newer server restores without the notes of that server', async () => {
+    await cluster.query('create table noted (n int); alter table noted alter n set (n_distinct = 1)', 'shop')
+    const file = await dump('backup_20250119_030000.dump', '-Fc')
+    await cluster.query('drop table noted', 'shop')
+    // Of the same length. The pg_dump of this machine may be one that leaves the note out.
+    await writeFile(file, (await readFile(file, 'latin1')).replace('n_distinct=1', 'pg_attver=33'), 'latin1')
+    const [manifest] = await adoptFrom(driver(), repository, [folder])
+    await restored(manifest as Manifest, async (ask) => {
+      const options = `select attoptions from pg_attribute where attrelid = 'public.noted'::regclass and attname = 'n'`
+      expect(JSON.stringify(await ask(options))).not.toMatch(/n_distinct|=33/)
+    })
+  })
+
   it('takes the place of the live database like any other point', async () => {
     await dump('backup_20250120_000000.dump', '-Fc')
     const [manifest] = (await adoptFrom(driver(), repository, [folder])) as [Manifest]
