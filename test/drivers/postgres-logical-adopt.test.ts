@@ -118,6 +118,20 @@ describe('a dump from before Holdfast', () => {
     })
   })
 
+  it('of pg_dump -Fc --inserts has each row once, though some were refused at first', async () => {
+    await cluster.query(
+      `create function most() returns int language sql as 'select 9';
+       create function few(n int) returns bool language plpgsql as 'begin if n = 1 then return true; end if; return n < most(); end';
+       create table counted (n int check (few(n))); insert into counted values (1), (2), (3);
+       create or replace function most() returns int language sql as 'select 3'`,
+      'shop',
+    )
+    await dump('backup_20250119_040000.dump', '-Fc', '--inserts')
+    await cluster.query('drop table counted; drop function few, most', 'shop')
+    const [manifest] = await adoptFrom(driver(), repository, [folder])
+    expect(await restored(manifest as Manifest, (ask) => ask('table public.counted order by n'))).toEqual([{ n: 1 }, { n: 2 }, { n: 3 }])
+  })
+
   it('takes the place of the live database like any other point', async () => {
     await dump('backup_20250120_000000.dump', '-Fc')
     const [manifest] = (await adoptFrom(driver(), repository, [folder])) as [Manifest]

@@ -141,3 +141,16 @@ it('what the second pass creates has its owner, who may have no right to create 
   const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('owned')), owned)
   expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ count: 4 }]])
 })
+
+it('a foreign key is not taken for the one of the same name that the server made for a partition', async () => {
+  await cluster.query('create database clash')
+  await cluster.query(
+    `create table p (id int primary key) partition by list (id); create table c (x int references p references p on delete cascade);
+     create table p1 partition of p default`,
+    'clash',
+  )
+  const keys = `select from pg_constraint where contype = 'f' and conparentid = 0`
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys)
+  // Each of the two is there or is named: see findings/pg-restore-partition-key-name.sh.
+  expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
+})

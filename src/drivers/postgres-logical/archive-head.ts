@@ -46,9 +46,14 @@ export function copyTarget(copy: string): { name: string; columns: string } {
 
 const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
 
+/** Of rows that were dumped with `--inserts`: the server may take some and refuse others. */
+export const hasInserts = ({ copy }: Entry): boolean => copy === ''
+
+/** The table that rows are sent to, as SQL. */
+export const targetOf = (entry: Entry): string => (hasInserts(entry) ? sqlNameOf(entry) : copyTarget(entry.copy).name)
+
 /** Some partitions are loaded through their parent, which has the rows of the others, too. */
-export const isLoadedDirectly = ({ schema, name, copy }: Entry): boolean =>
-  unquoted(copyTarget(copy).name) === unquoted(`${schema}.${name}`)
+export const isLoadedDirectly = (entry: Entry): boolean => unquoted(targetOf(entry)) === unquoted(sqlNameOf(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
 /** The directory format calls itself tar, whose files it has. */

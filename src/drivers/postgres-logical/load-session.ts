@@ -1,6 +1,7 @@
 /** Holdfast's own sessions in a database that is being restored. */
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
+import { type Entry, sqlNameOf } from './archive-head.ts'
 
 export interface Place {
   connection: string
@@ -16,6 +17,12 @@ export function withLoadSession<T>({ connection, database, signal }: Place, use:
   })
 }
 
-/** Rows that an extension brought with it do not count. `table` is SQL. */
-export const isEmpty = async (client: Client, table: string): Promise<boolean> =>
-  (await client.query(`select from only ${table} where xmin not in (select xmin from pg_extension) limit 1`)).rowCount === 0
+/** Not the rows that an extension brought with it. */
+const loadedRows = (entry: Entry): string => `from only ${sqlNameOf(entry)} where xmin not in (select xmin from pg_extension)`
+
+export const isEmpty = async (client: Client, entry: Entry): Promise<boolean> =>
+  (await client.query(`select ${loadedRows(entry)} limit 1`)).rowCount === 0
+
+export async function deleteRows(client: Client, entry: Entry): Promise<void> {
+  await client.query(`delete ${loadedRows(entry)}`)
+}

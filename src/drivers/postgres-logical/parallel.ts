@@ -3,7 +3,7 @@
  * afterwards. Only what it can answer for is given to the jobs.
  */
 import type { Client } from '../postgres-common/connect.ts'
-import { type Entry, isLoadedDirectly, sqlNameOf } from './archive-head.ts'
+import { type Entry, hasInserts, isLoadedDirectly } from './archive-head.ts'
 import { isEmpty, type Place, withLoadSession } from './load-session.ts'
 
 /** `restore` gives false if the server refused anything. Gives the entries that are still to be restored, in their order. */
@@ -23,7 +23,7 @@ export async function restoreInParallel(
 export const isKey = ({ kind, sql }: Entry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
 
 /** With COPY a table gets all of its rows or none. */
-const isCopied = (entry: Entry): boolean => entry.copy !== '' && isLoadedDirectly(entry)
+const isCopied = (entry: Entry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /** Not a table that has rows already, a name that may be in another encoding, or an index that would land in another tablespace. */
 async function checkable(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
@@ -41,14 +41,17 @@ async function checkable(client: Client, entries: readonly Entry[]): Promise<Ent
 /** An index of a partition is attached once more, which does no harm. */
 async function restored(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
   const there = await idsIn(client, entries, KEYS)
-  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await isEmpty(client, sqlNameOf(entry)))) there.add(entry.id)
+  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await isEmpty(client, entry))) there.add(entry.id)
   return entries.filter(({ id }) => there.has(id))
 }
 
-const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0`
+/** Those of an extension may get rows from its triggers. */
+const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
+  and oid not in (select unnest(extconfig) from pg_extension)`
+/** Not the foreign keys that the server adds for partitions: one may have taken the name of an entry. */
 const KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
   select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
-  from pg_constraint join pg_class on pg_class.oid = conrelid`
+  from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
 
 /** `objects` is a query for kinds, schemas and names, as an archive has them. */
 async function idsIn(client: Client, entries: readonly Entry[], objects: string): Promise<Set<number>> {

@@ -1,7 +1,7 @@
 /** Which entries of an archive have to be loaded again: pg_restore names a table without its schema, and a quoted row may name any. */
 import type { Client } from '../postgres-common/connect.ts'
-import { copyTarget, type Entry, isLoadedDirectly, sqlNameOf } from './archive-head.ts'
-import { isEmpty, type Place, withLoadSession } from './load-session.ts'
+import { type Entry, hasInserts, isLoadedDirectly, sqlNameOf, targetOf } from './archive-head.ts'
+import { deleteRows, isEmpty, type Place, withLoadSession } from './load-session.ts'
 import type { Refused } from './refused.ts'
 import { lookUp } from './reload-rows.ts'
 import type { Lacking } from './second-pass.ts'
@@ -23,20 +23,21 @@ export async function prepareReload(
     const found = await withLoadSession(place, (client) => withoutRows(client, called, data))
     for (const entry of found) again.add(entry)
     const entry = called.length === 1 ? called[0] : undefined
-    unknown.push(...refusals.slice(found.length).map((one) => ({ ...one, entry })))
+    // INSERT statements are refused one by one.
+    const most = table === undefined ? refusals.length : Math.max(called.length, 1)
+    unknown.push(...refusals.slice(found.length, most).map((one) => ({ ...one, entry })))
   }
   return { again: data.filter((entry) => again.has(entry)), unknown }
 }
 
 /** Rows that are loaded through a parent land in other partitions than they came from: all of those are emptied. */
 async function withoutRows(client: Client, called: readonly Entry[], data: readonly Entry[]): Promise<Entry[]> {
-  const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(({ copy }) => copyTarget(copy).name))
+  const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(targetOf))
   const empty: Entry[] = []
-  for (const entry of new Set([...called, ...data.filter(({ copy }) => parents.has(copyTarget(copy).name))])) {
-    const table = sqlNameOf(entry)
-    if ((await lookUp(client, 'select where to_regclass($1) is not null', [table])).length === 0) continue
-    if (!isLoadedDirectly(entry)) await client.query(`delete from only ${table}`)
-    if (await isEmpty(client, table)) empty.push(entry)
+  for (const entry of new Set([...called, ...data.filter((one) => parents.has(targetOf(one)))])) {
+    if ((await lookUp(client, 'select where to_regclass($1) is not null', [sqlNameOf(entry)])).length === 0) continue
+    if (hasInserts(entry) || !isLoadedDirectly(entry)) await deleteRows(client, entry)
+    if (await isEmpty(client, entry)) empty.push(entry)
   }
   return empty
 }

@@ -18,8 +18,8 @@ const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
 /** The last one: it comes after the quoted rows. */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
-/** Refused before the first row was sent. */
-const LOADS = /^(?:COPY|TRUNCATE ONLY) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
+/** Statements that load rows. */
+const LOADS = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 /** It would hit each object alike, and may have passed by the next try. */
 export const TROUBLE =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/

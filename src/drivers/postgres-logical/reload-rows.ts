@@ -5,8 +5,8 @@
  */
 import type { Client } from '../postgres-common/connect.ts'
 import { withUsersPath } from '../postgres-common/session.ts'
-import { copyTarget, type Entry } from './archive-head.ts'
-import { type Place, withLoadSession } from './load-session.ts'
+import { type Entry, hasInserts, targetOf } from './archive-head.ts'
+import { deleteRows, type Place, withLoadSession } from './load-session.ts'
 import { type Lacking, missing, notValidWarning, tried } from './second-pass.ts'
 
 export interface Reload extends Place {
@@ -40,7 +40,7 @@ export async function lookUp<Row extends object>(client: Client, sql: string, va
 }
 
 /** An owner may lack rights on the table or its schema. */
-async function withOwnerAllowed<T>(client: Client, { copy, owner }: Entry, load: () => Promise<T>): Promise<T> {
+async function withOwnerAllowed<T>(client: Client, entry: Entry, load: () => Promise<T>): Promise<T> {
   const rows = await lookUp<{ lift: string; undo: string }>(
     client,
     `select format(lift, object, r.rolname) as lift, format(undo, object, r.rolname) as undo from pg_class c, pg_roles r, lateral (values
@@ -48,7 +48,7 @@ async function withOwnerAllowed<T>(client: Client, { copy, owner }: Entry, load:
        (not has_schema_privilege(r.oid, c.relnamespace, 'usage'), c.relnamespace::regnamespace::text,
          'grant usage on schema %s to %I', 'revoke usage on schema %s from %I')) obstacle (applies, object, lift, undo)
      where c.oid = to_regclass($1) and r.rolname = $2 and applies`,
-    [copyTarget(copy).name, owner],
+    [targetOf(entry), entry.owner],
   )
   for (const { lift } of rows) await client.query(lift)
   // After an error the whole database is dropped.
@@ -78,6 +78,7 @@ async function loadWithoutChecks(client: Client, { load }: Reload, entry: Entry,
     if (checks.length === 0) return error
     for (const { kind, object, name } of checks) await client.query(`alter ${kind} ${object} drop constraint ${name}`)
     dropped.push(...checks)
+    if (hasInserts(entry)) await deleteRows(client, entry)
   }
 }
 
@@ -94,7 +95,7 @@ async function checksNamedIn(client: Client, entry: Entry, error: string): Promi
      from pg_constraint c left join pg_type t on t.oid = contypid
      where contype = 'c' and conname = $2 and coninhcount = 0
        and case when $3::text is null then conrelid in (table family) else $3 in (quote_ident(typname), t.oid::regtype::text) end`,
-    [copyTarget(entry.copy).name, name, domain],
+    [targetOf(entry), name, domain],
   )
 }
 
