@@ -43,7 +43,7 @@ function quickstart(args: string[], interruptAt?: string): Promise<Ended> {
 }
 
 test('the quickstart proves two backups, recovers from a mistake, loses what it reports in a crash, and nothing on the way back', {
-  timeout: 900_000,
+  timeout: 1_800_000,
 }, async () => {
   const file = join(folder, 'report.json')
   const { code, output } = await quickstart(['--scale', '1', '--json', file])

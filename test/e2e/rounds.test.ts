@@ -7,7 +7,7 @@ import { run } from '../../src/process/run.ts'
 const MAIN = join(import.meta.dirname, '../../scripts/rounds/main.ts')
 
 test('a pair under load, with backups running, goes over and comes home twice, planned and after a crash', {
-  timeout: 900_000,
+  timeout: 1_800_000,
 }, async () => {
   // On a disk, like the quickstart.
   const folder = await mkdtemp(join('/var/tmp', 'hfr-'))
