@@ -5,6 +5,7 @@ import { lookUp } from '../../scripts/toolbox/find.ts'
 import { createCluster, POSTGRES_BIN, postgresBin } from '../../scripts/toolbox/postgres.ts'
 import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
+import { makeAgain } from '../../src/drivers/postgres-logical/second-pass.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
@@ -153,4 +154,18 @@ it('a foreign key is not taken for the one of the same name that the server made
   const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys)
   // Each of the two is there or is named: see findings/pg-restore-partition-key-name.sh.
   expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
+})
+
+it.each(['cancelled', 'disconnected'])('a second pass that is %s fails, and calls no object missing', async (how) => {
+  const abort = new AbortController()
+  const statement = `select pg_sleep(600) as ${how}`
+  const session = `from pg_stat_activity where query = '${statement}'`
+  const disconnect = async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`))
+  onTestFinished(disconnect)
+  const place = { connection: cluster.connection('traps'), database: 'traps', signal: abort.signal }
+  const outcome = makeAgain(place, [{ statement, error: 'refused' }]).catch((error: unknown) => error)
+  await expect.poll(() => cluster.query(`select ${session}`)).toHaveLength(1)
+  if (how === 'cancelled') abort.abort()
+  else await disconnect()
+  expect(await outcome).toMatchObject(how === 'cancelled' ? { name: 'AbortError' } : { code: 'SOURCE_UNREACHABLE', retryable: true })
 })

@@ -81,7 +81,7 @@ export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass
   const rows = await prepareReload(place, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
   const reloaded = rows.again.length > 0 ? await withDatabasePath(archive, () => reloadRows({ ...place, load: loadRows }, rows.again)) : []
   const definitions = refusedDefinitions(rest, refused)
-  return [...reloaded, ...missing([...rows.unknown, ...definitions.unknown]), ...(await makeAgain(load, definitions.again))]
+  return [...reloaded, ...missing([...rows.unknown, ...definitions.unknown]), ...(await makeAgain(place, definitions.again))]
 }
 
 type Run = Pick<Pass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }

@@ -1,4 +1,5 @@
 /** Holdfast's own sessions in a database that is being restored. */
+import { HoldfastError } from '../../core/errors.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
 import { type Entry, sqlNameOf } from './archive-head.ts'
@@ -9,11 +10,24 @@ export interface Place {
   signal?: AbortSignal
 }
 
-/** The session may write, whatever the restored settings and event triggers say. */
+/**
+ * The session may write, whatever the restored settings and event triggers say. Callers take a failed statement for a refused
+ * object, so a result counts only if the session outlived it: else this throws the abort's reason, or SOURCE_UNREACHABLE.
+ */
 export function withLoadSession<T>({ connection, database, signal }: Place, use: (client: Client) => Promise<T>): Promise<T> {
   return withClient(connection, { database, ...(signal && { signal }) }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    return use(client)
+    const result = await use(client)
+    await client.query('select').catch((cause: unknown) => {
+      signal?.throwIfAborted()
+      throw new HoldfastError('SOURCE_UNREACHABLE', `Lost the connection to database ${database} while restoring it`, {
+        object: database,
+        cause,
+        retryable: true,
+        next: 'look for the reason in the log of the server, then restore again',
+      })
+    })
+    return result
   })
 }
 
