@@ -156,16 +156,19 @@ it('a foreign key is not taken for the one of the same name that the server made
   expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
 })
 
-it.each(['cancelled', 'disconnected'])('a second pass that is %s fails, and calls no object missing', async (how) => {
+it.each([
+  ['abort', { name: 'AbortError' }],
+  ['pg_terminate_backend', { code: 'SOURCE_UNREACHABLE', retryable: true }],
+  ['pg_cancel_backend', { code: 'PROCESS_FAILED', retryable: true }],
+])('an interrupted second pass fails, and calls no object missing: %s', async (how, error) => {
   const abort = new AbortController()
-  const statement = `select pg_sleep(600) as ${how}`
+  const statement = `select pg_sleep(600) as by_${how}`
   const session = `from pg_stat_activity where query = '${statement}'`
-  const disconnect = async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`))
-  onTestFinished(disconnect)
+  onTestFinished(async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`)))
   const place = { connection: cluster.connection('traps'), database: 'traps', signal: abort.signal }
-  const outcome = makeAgain(place, [{ statement, error: 'refused' }]).catch((error: unknown) => error)
+  const outcome = makeAgain(place, [{ statement, error: 'refused' }]).catch((thrown: unknown) => thrown)
   await expect.poll(() => cluster.query(`select ${session}`)).toHaveLength(1)
-  if (how === 'cancelled') abort.abort()
-  else await disconnect()
-  expect(await outcome).toMatchObject(how === 'cancelled' ? { name: 'AbortError' } : { code: 'SOURCE_UNREACHABLE', retryable: true })
+  if (how === 'abort') abort.abort()
+  else await cluster.query(`select ${how}(pid) ${session}`)
+  expect(await outcome).toMatchObject(error)
 })

@@ -7,27 +7,29 @@ import { type Entry, sqlNameOf } from './archive-head.ts'
 export interface Place {
   connection: string
   database: string
-  signal?: AbortSignal
+  signal: AbortSignal
 }
 
 /**
  * The session may write, whatever the restored settings and event triggers say. Callers take a failed statement for a refused
  * object, so a result counts only if the session outlived it: else this throws the abort's reason, or SOURCE_UNREACHABLE.
  */
-export function withLoadSession<T>({ connection, database, signal }: Place, use: (client: Client) => Promise<T>): Promise<T> {
-  return withClient(connection, { database, ...(signal && { signal }) }, async (client) => {
+export function withLoadSession<T>(place: Place, use: (client: Client) => Promise<T>): Promise<T> {
+  const { connection, database, signal } = place
+  return withClient(connection, { database, signal }, async (client) => {
     await client.query(`set default_transaction_read_only = off; ${NO_EVENT_TRIGGERS}`)
-    const result = await use(client)
-    await client.query('select').catch((cause: unknown) => {
-      signal?.throwIfAborted()
-      throw new HoldfastError('SOURCE_UNREACHABLE', `Lost the connection to database ${database} while restoring it`, {
-        object: database,
-        cause,
-        retryable: true,
-        next: 'look for the reason in the log of the server, then restore again',
-      })
+    return use(client).finally(() => requireConnected(client, place))
+  })
+}
+
+async function requireConnected(client: Client, { database, signal }: Place): Promise<void> {
+  await client.query('select').catch((cause: unknown) => {
+    signal.throwIfAborted()
+    throw new HoldfastError('SOURCE_UNREACHABLE', `Lost the connection to database ${database} while restoring it`, {
+      object: database,
+      cause,
+      next: 'look for the reason in the log of the server, then restore again',
     })
-    return result
   })
 }
 

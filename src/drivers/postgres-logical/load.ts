@@ -80,7 +80,7 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
     // No section: large objects are made in another one than they are filled in.
     ...(rows ? await restorePass(load, rows, {}, signal) : []),
     ...(await restoreContents(load, archive, signal)),
-    ...(load.tables ? [] : await fillViews(load, rows ? 'all' : archive.views)),
+    ...(load.tables ? [] : await fillViews({ ...load, signal }, rows ? 'all' : archive.views)),
   ]
 }
 

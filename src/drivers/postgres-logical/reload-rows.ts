@@ -12,7 +12,6 @@ import { type Lacking, missing, notValidWarning, tried } from './second-pass.ts'
 export interface Reload extends Place {
   /** Loads the rows of one as its owner, with the search path of the database and without triggers. Gives the server's error. */
   load(entry: Entry): Promise<string | undefined>
-  signal: AbortSignal
 }
 
 /** Gives a warning for each table that stays without its rows, and for each check that is no longer valid. */

@@ -2,7 +2,7 @@
  * What a server refused is tried once more, in the way that it worked at the source: with the search path of the database, as
  * its owner, and without asking rows to keep a constraint that they break. What still fails is named, and the rest is there.
  */
-import { messageOf } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Client } from '../postgres-common/connect.ts'
 import { withUsersPath } from '../postgres-common/session.ts'
 import { identifier } from '../postgres-common/sql.ts'
@@ -78,8 +78,25 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
   return tried(client, rows.map(({ name }) => `ALTER TABLE ${name}${addition}`).join('\n'))
 }
 
-/** All statements of one query are one transaction: a role that was taken is given back. */
-export const tried = (client: Client, sql: string): Promise<string | undefined> => client.query(sql).then(() => undefined, messageOf)
+/** SQLSTATEs that say nothing about the object: disk full, out of memory, lock timeout, statement cancelled. */
+const TRANSIENT = new Set(['53100', '53200', '55P03', '57014'])
+
+/**
+ * Gives the error with which the server refuses `sql`; a transient one is thrown as PROCESS_FAILED. All statements of one query
+ * are one transaction: a role that was taken is given back.
+ */
+export async function tried(client: Client, sql: string): Promise<string | undefined> {
+  try {
+    await client.query(sql)
+    return undefined
+  } catch (cause) {
+    if (!TRANSIENT.has((cause as { code?: string }).code ?? '')) return messageOf(cause)
+    throw new HoldfastError('PROCESS_FAILED', `Cannot finish the restore of database ${client.database}: ${messageOf(cause)}`, {
+      cause,
+      next: 'correct what the message names, then restore again',
+    })
+  }
+}
 
 export interface Lacking {
   entry?: Entry | undefined
