@@ -1,14 +1,15 @@
-/** Proofs as they are written into the catalogue. */
+/** Verifications as they are written into the catalogue, and restores that failed for a fault of their recovery point. */
 import { hostname } from 'node:os'
 import type { Catalog } from '../src/catalog/catalog.ts'
-import type { Proof } from '../src/core/records.ts'
+import { HoldfastError } from '../src/core/errors.ts'
+import type { Manifest, Proof } from '../src/core/records.ts'
 import { withProgress } from './context.ts'
 import { openSource, type Services } from './services.ts'
 
-interface Damaged {
+interface FailedRestore {
   source: string
   id: string
-  repository?: string
+  repository?: string | undefined
   /** What the restore found. */
   problem: string
   workflowId: string
@@ -18,31 +19,44 @@ interface Damaged {
 export function createDamageRecord(services: Services) {
   return {
     /** For the next restore, which then takes another copy, and for the next copy run, which replaces this one. */
-    async recordDamage({ source, id, repository, problem, workflowId, runId }: Damaged): Promise<void> {
-      await withProgress(async () => {
-        const { catalog } = await openSource(services, source, repository)
-        const { digest } = await catalog.readManifest(source, id)
-        const at = new Date().toISOString()
-        await recordOnce(catalog, {
-          format: 'holdfast/v1',
-          type: 'proof',
-          source,
-          id,
-          depth: 'read',
-          ok: false,
-          startedAt: at,
-          completedAt: at,
-          seconds: 0,
-          where: hostname(),
-          manifestDigest: digest,
-          assertions: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
-          workflowId,
-          runId,
-        })
-      })
-    },
+    recordDamage: (failed: FailedRestore): Promise<void> => withProgress(() => recordFailedRestore(services, failed, 'read')),
   }
 }
+
+/** It counts as a failed verification, until one of this `depth` or a deeper one passes. */
+export async function recordFailedRestore(services: Services, failed: FailedRestore, depth: 'read' | 'restore'): Promise<void> {
+  const { source, id, repository, problem, workflowId, runId } = failed
+  const { catalog } = await openSource(services, source, repository)
+  const { digest } = await catalog.readManifest(source, id)
+  const at = new Date().toISOString()
+  await recordOnce(catalog, {
+    format: 'holdfast/v1',
+    type: 'proof',
+    source,
+    id,
+    depth,
+    ok: false,
+    startedAt: at,
+    completedAt: at,
+    seconds: 0,
+    where: hostname(),
+    manifestDigest: digest,
+    assertions: [{ name: 'restore', ok: false, expected: 'a whole recovery point', actual: problem }],
+    workflowId,
+    runId,
+  })
+}
+
+/** A stored object of this recovery point is not what was written. The same code about anything else may mean a live server. */
+export const isDamageOf = ({ artifacts, reference }: Manifest, { code, object }: HoldfastError): boolean =>
+  code === 'INTEGRITY' && object !== undefined && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
+
+/**
+ * Whether a restore to a new instance failed because of the data, and not of the worker. `details.isDataAtFault` tells them
+ * apart where the code cannot. Damaged and missing objects are not meant: a replica may have them.
+ */
+export const isDataAtFault = (error: unknown): error is HoldfastError =>
+  error instanceof HoldfastError && !error.retryable && Boolean(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')
 
 /** A try that was killed after it recorded its proof records no second one of the same run. */
 export async function recordOnce(catalog: Catalog, proof: Proof): Promise<void> {

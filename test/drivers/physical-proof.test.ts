@@ -3,6 +3,7 @@ import { chmod, readdir, readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import { createProofActivities } from '../../activities/proof.ts'
+import { createRestoreActivities } from '../../activities/restore.ts'
 import type { Services } from '../../activities/services.ts'
 import type { Catalog } from '../../src/catalog/catalog.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
@@ -44,7 +45,8 @@ afterAll(async () => {
 })
 
 let serial = 0
-async function prove(id: string, depth: Proof['depth'], drive: object = source.driver): Promise<VerificationResult | { code: string }> {
+/** Runs a workflow whose verification and restore are the real activities. */
+async function play(type: string, id: string, more: object, drive: object): Promise<VerificationResult | { code: string }> {
   const driver = async () => drive
   const services = {
     config: { encryption: { identityFile: source.identity.file }, sources: { orders: source.config } },
@@ -55,13 +57,17 @@ async function prove(id: string, depth: Proof['depth'], drive: object = source.d
     scratchRoot: () => source.root,
   } as unknown as Services
   const { proveRestore } = createProofActivities(services)
-  return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...failing({ proveRestore }) }), async () => {
-    const input = { source: 'orders', recoveryPoint: id, depth }
+  const { restoreAside } = createRestoreActivities(services)
+  const real = type === 'restore' ? { restoreAside } : { proveRestore }
+  return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...failing(real) }), async () => {
+    const input = { source: 'orders', recoveryPoint: id, ...more }
     const workflowId = `proof-${++serial}`
-    const run = await stage.client.workflow.start('verifyRestore', { taskQueue: 'holdfast', workflowId, args: [input] })
+    const run = await stage.client.workflow.start(type, { taskQueue: 'holdfast', workflowId, args: [input] })
     return run.result().catch(() => endOf(run.result()))
   })
 }
+const prove = (id: string, depth: Proof['depth'], drive: object = source.driver) => play('verifyRestore', id, { depth }, drive)
+const restore = (id: string, choice = {}, drive: object = source.driver) => play('restore', id, { requestedBy: 'ana', ...choice }, drive)
 const newest = async (id: string) => (await catalog.proofsOf('orders', id)).at(-1) as Proof
 const failed = async (id: string) => (await newest(id)).assertions.filter(({ ok }) => !ok).map(({ name }) => name)
 const referenceOf = (id: string) => points.get(id)?.reference as Reference
@@ -200,12 +206,38 @@ describe('a recovery point whose restore failed', () => {
     expect(await chosen()).toBe(verified)
   })
 
+  test('is never preferred to a verified one: a restore finds a damaged file', async () => {
+    const id = await publish()
+    await damaged(FULL, async () =>
+      expect(await restore(id)).toMatchObject({ code: 'INTEGRITY', next: expect.stringContaining(`${id} is now marked as failed`) }),
+    )
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is never preferred to a verified one: a restore finds that its WAL does not reach its mark', async () => {
+    const id = await publish(({ consistency }) => ({ consistency: { ...consistency, restorePoint: 'never set' } }))
+    expect(await restore(id)).toMatchObject({ code: 'TARGET_NOT_REACHED' })
+    expect(await chosen()).toBe(verified)
+  })
+
+  test('is not blamed for a moment that the archive does not reach, or for damage to something else', async () => {
+    const id = await publish()
+    const errors = [
+      new HoldfastError('TARGET_NOT_REACHED', 'the WAL ends', { details: { isDataAtFault: true } }),
+      new HoldfastError('INTEGRITY', 'the copy ended while it replayed', { object: '/scratch/data' }),
+    ]
+    for (const error of errors) expect(await restore(id, { to: 'latest' }, throwing(error))).toMatchObject({ code: error.code })
+    expect(await catalog.proofsOf('orders', id)).toEqual([])
+  })
+
   test('is not blamed for a fault of the worker', async () => {
     const id = await publish()
     const noFolder = await run({ program: 'true', args: [], cwd: join(source.root, 'gone') }).catch((error) => error)
     const codes = ['SPACE_SHORT', 'KEY_MISSING', 'TOOL_MISSING', 'STORE_UNREACHABLE', 'CANCELLED'] as const
-    for (const error of [...codes.map((code) => new HoldfastError(code, code, { retryable: false })), noFolder])
+    for (const error of [...codes.map((code) => new HoldfastError(code, code, { retryable: false })), noFolder]) {
       await prove(id, 'restore', throwing(error))
+      await restore(id, {}, throwing(error))
+    }
     expect(await catalog.proofsOf('orders', id)).toEqual([])
   })
 

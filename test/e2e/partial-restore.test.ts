@@ -1,4 +1,6 @@
 /** A database that needs a library which the worker lacks, by the command line. */
+import { glob, readFile, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -41,4 +43,20 @@ it.each([
   expect([code, said]).toEqual([exitCode, expect.stringMatching(/missing: function public\.gone.*install this library/)])
   const connection = /"(host=[^"]+)"/.exec(said)?.[1] ?? ''
   expect((await withClient(connection, {}, (client) => client.query('table public.orders'))).rows).toEqual([{ n: 7 }])
+})
+
+it('a dump that a restore found damaged is passed over by the next restore', { timeout: 300_000 }, async () => {
+  const files = async () => (await Array.fromAsync(glob(join(dirname(stack.configFile), 'hot/**/database*.age')))).sort()
+  // The verification of the first backup has failed.
+  expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })
+  const before = await files()
+  expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })
+  const [file = ''] = (await files()).filter((one) => !before.includes(one))
+  const bytes = await readFile(file)
+  await writeFile(file, bytes.fill(0, bytes.length - 16))
+  expect(await cli('restore', 'shop')).toMatchObject({ code: 7, stderr: expect.stringContaining('is now marked as failed') })
+  const { stdout, stderr } = await cli('restore', 'shop')
+  const instance = /holdfast discard shop (\S+)/.exec(stdout + stderr)?.[1] ?? ''
+  expect(await cli('discard', 'shop', instance)).toMatchObject({ code: 0 })
+  expect(stdout + stderr).toContain('is newer, but was not used')
 })

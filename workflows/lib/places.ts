@@ -2,7 +2,7 @@
 import { isCancellation, patched, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import { AT_FAULT } from '../../src/core/places.ts'
-import { failure, rootFailure } from './failure.ts'
+import { failure, partsOf, rootFailure } from './failure.ts'
 import { control } from './options.ts'
 
 const { otherPlace, recordDamage } = proxyActivities<ProofActivities>(control)
@@ -90,7 +90,7 @@ async function lookAt<T>(place: Place, look: (place: Place) => Promise<T>, probl
     const result = await look(place)
     return { end: () => ({ result, place, warnings: [] }), problem: problemOf(result), code: undefined }
   } catch (error) {
-    const { code, message } = rootFailure(error)
+    const { code, message } = partsOf(error)
     if (isCancellation(error) || !(AT_FAULT.includes(code) || (code === ARCHIVED && patched('archived-copies')))) throw error
     const end = (): Looked<T> => {
       throw error
