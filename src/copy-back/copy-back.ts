@@ -1,6 +1,7 @@
 /** Copies tables of a restored instance into the live database: all their rows in one transaction, or none. */
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../core/errors.ts'
+import { quoted } from '../core/shell.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../drivers/postgres-common/session.ts'
 import { definitionsFor, type Dumper } from './definitions.ts'
@@ -38,7 +39,7 @@ export async function copyTablesBack(given: CopyBackOrder): Promise<Copied> {
       const copied = (await committedResult<Copied>(live, order.receipt)) ?? (await write(sessions, tables, order).catch(refusal(order)))
       const recreated = tables.filter(({ name }) => copied.tables.some((one) => one.name === name && one.way === 'recreate'))
       for (const table of recreated) copied.warnings.push(...(await addForeignKeys(sessions, table)))
-      for (const table of recreated) copied.warnings.push(...(await lostDependents(live, table)))
+      for (const table of recreated) copied.warnings.push(...(await lostDependents(live, table, order.restored)))
       return copied
     }),
   )
@@ -98,12 +99,14 @@ async function write(sessions: Sessions, tables: readonly Table[], order: CopyBa
   return writeTables(live, all, { isSuperuser, triggers, beforeCommit })
 }
 
-async function lostDependents(live: Client, { name, dependents }: Table): Promise<string[]> {
+async function lostDependents(live: Client, { name, dependents }: Table, restored: string): Promise<string[]> {
   const present = (await findTable(live, name))?.dependents ?? []
   const lost = dependents.filter((one) => !present.includes(one))
-  return lost.length > 0
-    ? [`${name} is back without what was dropped with it: ${lost.join(', ')}. The restored instance has the definitions`]
-    : []
+  if (lost.length === 0) return []
+  const print = `pg_dump --schema-only ${quoted(restored)}`
+  return [
+    `${name} is back without what was dropped with it: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
+  ]
 }
 
 /** By SQLSTATE. */

@@ -52,7 +52,7 @@ function verificationLines({ id, passed, assertions, seconds, failures, notes = 
 }
 
 export function restoreLines(result: RestoreReport): (string | undefined)[] {
-  const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes, keptAs, instance } = result
+  const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
   const isLive = target === 'live'
   return [
     `restored ${id} ${repository ? `from ${repository} ` : ''}${isLive ? 'in place' : 'to a new instance'}`,
@@ -60,7 +60,7 @@ export function restoreLines(result: RestoreReport): (string | undefined)[] {
     connection && `connect${onHost(host)}: ${connect ?? `psql ${quoted(connection)}`}`,
     ...tableLines(result),
     safetyBackup && `safety backup ${safetyBackup}`,
-    ...(notes ?? keptDatabase(keptAs)),
+    ...notes,
     !isLive && instance ? discardLine({ source, instance }) : undefined,
   ]
 }
@@ -87,13 +87,6 @@ export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
 
 export const discardLine = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast discard ${source} ${instance}`
-
-function keptDatabase(name: string | undefined): string[] {
-  if (name === undefined) return []
-  return [
-    `the old database is kept, and refuses connections. To look at it: alter database "${name}" allow_connections true; to delete it: drop database "${name}"`,
-  ]
-}
 
 /** An instance listens on a socket only: one has to know on which host. */
 export const onHost = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)

@@ -1,5 +1,6 @@
 /** Rows of a restored table go back into the live database, and no live row changes. */
 import { describe, expect, it } from 'vitest'
+import { run } from '../../src/process/run.ts'
 import { cluster, copyBack, live, look, mistake, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
@@ -175,7 +176,10 @@ describe('a table with a key', () => {
     )
     const lost = 'foreign key "to T" of public."Line", view public.v, view public.w'
     expect(await preview('t')).toContain(lost)
-    expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(lost)])
+    const { warnings } = await copyBack('t')
+    expect(warnings).toEqual([expect.stringContaining(lost)])
+    const printed = await run({ program: 'sh', args: ['-c', warnings[0]?.split('print their SQL: ')[1] ?? 'false'] })
+    expect(printed.stdout).toContain('CREATE VIEW public.v')
     expect(await values(`select id, to_regclass('v') from t`)).toEqual(['1 '])
     expect(await values(`select conname from pg_constraint where contype = 'f'`)).toEqual(['t_boss_fkey'])
   })

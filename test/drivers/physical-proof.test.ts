@@ -15,7 +15,7 @@ import { catalogOn } from '../support/catalog.ts'
 import { createPhysicalSource, type PhysicalSource, STANZA } from '../support/physical.ts'
 import { failing } from '../support/workflows/failing.ts'
 import { endOf, sourceFakes } from '../support/workflows/source.ts'
-import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 const OTHER = '20260115_120000_full'
 const FULL = '20260116_120000_full'
@@ -58,7 +58,7 @@ async function play(type: string, id: string, more: object, drive: object): Prom
   } as unknown as Services
   const { proveRestore } = createProofActivities(services)
   const { restoreAside } = createRestoreActivities(services)
-  const real = type === 'restore' ? { restoreAside } : { proveRestore }
+  const real: Fakes = type === 'restore' ? { restoreAside } : { proveRestore }
   return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...failing(real) }), async () => {
     const input = { source: 'orders', recoveryPoint: id, ...more }
     const workflowId = `proof-${++serial}`

@@ -39,6 +39,8 @@ afterAll(async () => {
   if (repository) await rm(repository.dir, { recursive: true, force: true })
 })
 
+const KEPT = expect.stringMatching(/^the old database is kept with all writes since .* drop database "shop_pre_restore_[\d_]+"$/)
+
 describe('a restore over a live database', () => {
   it('is refused without its fingerprint, and the answer shows the command that is right', async () => {
     const fingerprint = await live.fingerprint()
@@ -52,6 +54,23 @@ describe('a restore over a live database', () => {
     await expect(live.check(manifest, fingerprint.replace('shop', 'shoq'))).rejects.toMatchObject(refused)
     await expect(live.swap(manifest, 'other')).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
+  })
+
+  it('says how old the backup is and what is lost before it is confirmed', async () => {
+    const createdAt = new Date(Date.now() - 5.5 * 86_400_000).toISOString()
+    await expect(live.check({ ...manifest, createdAt }, '')).rejects.toMatchObject({
+      message: expect.stringMatching(/^Nothing was changed yet.* is 5 days old$/),
+      next: expect.stringContaining('it loses all writes since the backup'),
+    })
+  })
+
+  it('prints no command to confirm for a role that could not run it', async () => {
+    await cluster.query(`create role weak login password 'weak'`)
+    const weak = createPostgresLogical(config, `${cluster.connection('shop')} user=weak password=weak`).live
+    await expect(weak?.check(manifest, '')).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      next: expect.stringContaining('restart the worker'),
+    })
   })
 
   it('is refused where a second copy has no room', async () => {
@@ -90,7 +109,7 @@ describe('a restore over a live database', () => {
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
     expect(await count(keptAs)).toBe(100)
 
-    expect(await live.swap(manifest, confirm)).toEqual({ database: 'shop', keptAs })
+    expect(await live.swap(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: [KEPT] })
     await live.removeAside(manifest)
     expect(await count()).toBe(5000)
   })
@@ -120,7 +139,7 @@ describe('a restore over a live database', () => {
     const confirm = await live.fingerprint()
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
     await live.restoreAside(contextFor(), manifest, source())
-    expect((await live.swap(manifest, confirm)).notes).toEqual([expect.stringContaining('cdc')])
+    expect((await live.swap(manifest, confirm)).notes).toEqual([KEPT, expect.stringContaining('cdc')])
     expect(await cluster.query('select slot_name from pg_replication_slots')).toEqual([])
   })
 
@@ -136,6 +155,7 @@ describe('a restore over a live database', () => {
     await live.restoreAside(contextFor(), point, source())
     const { keptAs = '', notes } = await live.swap(point, confirm)
     expect(notes).toEqual([
+      KEPT,
       expect.stringContaining('alter subscription follows enable'),
       expect.stringMatching(/newer .* not in the backup/),
     ])

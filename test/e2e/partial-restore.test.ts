@@ -1,5 +1,6 @@
 /** A database that needs a library which the worker lacks, by the command line. */
-import { glob, readFile, writeFile } from 'node:fs/promises'
+import { globSync } from 'node:fs'
+import { readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
@@ -46,12 +47,12 @@ it.each([
 })
 
 it('a dump that a restore found damaged is passed over by the next restore', { timeout: 300_000 }, async () => {
-  const files = async () => (await Array.fromAsync(glob(join(dirname(stack.configFile), 'hot/**/database*.age')))).sort()
+  const files = () => globSync(join(dirname(stack.configFile), 'hot/**/database*.age'))
   // The verification of the first backup has failed.
   expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })
-  const before = await files()
+  const before = files()
   expect(await cli('backup', 'shop')).toMatchObject({ code: 0 })
-  const [file = ''] = (await files()).filter((one) => !before.includes(one))
+  const [file = ''] = files().filter((one) => !before.includes(one))
   const bytes = await readFile(file)
   await writeFile(file, bytes.fill(0, bytes.length - 16))
   expect(await cli('restore', 'shop')).toMatchObject({ code: 7, stderr: expect.stringContaining('is now marked as failed') })

@@ -1,6 +1,7 @@
 /** Nothing is replaced before somebody has named it by its fingerprint. */
 import { restoreInPlace } from '../../core/commands.ts'
 import { HoldfastError } from '../../core/errors.ts'
+import { span } from '../../core/readable.ts'
 import type { Manifest } from '../../core/records.ts'
 
 export interface Asked {
@@ -12,9 +13,14 @@ export interface Asked {
 }
 
 /** The refusal, with the command that confirms; the run prints it anew with what else was chosen. */
-export function confirmMismatch({ source, id }: Manifest, confirm: string, { fingerprint, target, meaning }: Asked): HoldfastError {
-  const why = confirm ? `The confirmation ${confirm} is wrong` : 'This restore in place needs a confirmation'
-  return new HoldfastError('CONFIRM_MISMATCH', `${why}: ${target} the fingerprint ${fingerprint}`, {
+export function confirmMismatch(
+  { source, id, createdAt }: Manifest,
+  confirm: string,
+  { fingerprint, target, meaning }: Asked,
+): HoldfastError {
+  const why = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
+  const age = `The recovery point ${id} is ${span((Date.now() - Date.parse(createdAt)) / 1000)} old`
+  return new HoldfastError('CONFIRM_MISMATCH', `${why}: ${target} the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
     next: `if ${meaning}: ${restoreInPlace({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint, confirms: { recoveryPoint: id, meaning } },

@@ -1,6 +1,5 @@
 /** Over a live event store: all of it by a database beside that is compared and swapped in, also up to an event; or single lenses. */
 import { HoldfastError } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import type { LiveRestore, RestoreChoice } from '../driver.ts'
 import { createLive } from '../postgres-logical/live.ts'
 import { readyToLoad } from '../postgres-logical/programs.ts'
@@ -31,7 +30,10 @@ export function createEventsLive(config: EventsSourceConfig, connection: string)
     async swap(manifest, confirm, oid, filling) {
       if (filling?.choice.parts) return swapLenses(await readyToLoad(config, connection, manifest), connection, manifest, confirm, filling)
       const swapped = await whole.swap(manifest, confirm, oid)
-      return { ...swapped, ...notesOf(config, manifest, swapped.keptAs, filling?.choice ?? {}) }
+      const toSequence = filling?.choice.toSequence
+      return toSequence === undefined
+        ? swapped
+        : { ...swapped, notes: [...(swapped.notes ?? []), ...cutNotes(config, manifest, toSequence)] }
     },
     ...(baseline && { afterwards: [{ name: 'baseline', run: ({ signal }) => ask(baselineQuestion(baseline), connection, signal) }] }),
   }
@@ -50,17 +52,4 @@ function refuseMeaningless({ parts, mode, toSequence }: RestoreChoice): void {
     )
   if (parts && toSequence !== undefined)
     refuse('toSequence', 'Cannot restore a lens up to an event', 'leave out --to-sequence, or rebuild the lens from the events')
-}
-
-/** The line about what is kept stands for all sources; with notes of its own a restore has to give it too. */
-function notesOf(
-  config: EventsSourceConfig,
-  manifest: Manifest,
-  keptAs: string | undefined,
-  { toSequence }: RestoreChoice,
-): { notes?: string[] } {
-  if (toSequence === undefined) return {}
-  const kept =
-    keptAs === undefined ? [] : [`the old database is kept as ${keptAs}, and refuses connections. To delete it: drop database "${keptAs}"`]
-  return { notes: [...kept, ...cutNotes(config, manifest, toSequence)] }
 }

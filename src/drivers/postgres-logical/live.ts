@@ -11,7 +11,7 @@ import { orCancelled } from '../common/cancelled.ts'
 import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
 import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice, Swapped } from '../driver.ts'
 import { type Client, describeConnection, withClient, withDatabase } from '../postgres-common/connect.ts'
-import { within63 } from '../postgres-common/sql.ts'
+import { identifier, within63 } from '../postgres-common/sql.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import { cronLeftOut, hasCron, isOfCron } from './pg-cron.ts'
@@ -32,13 +32,14 @@ export function createLive(config: LogicalSourceConfig, connection: string, fini
   return {
     fingerprint: () => fingerprintOf(connection),
     async check(manifest, confirm) {
-      await requireDatabase(connection, manifest, confirm)
       requireWhole(manifest)
       await withClient(connection, {}, async (client) => {
-        await requireFit(client, connection)
+        await requireFit(client, connection, manifest.source)
         await requireServerSpace(client, recordedIn(manifest).database.bytes)
       })
       await requireWorkerSpace(config, manifest)
+      // Last: its refusal prints a command, which has to work.
+      await requireDatabase(connection, manifest, confirm)
     },
     restoreAside: (context, manifest, source, place) =>
       restoreAside({ config, connection, finish: (made) => finish(made, manifest, place?.choice ?? {}) }, context, manifest, source),
@@ -63,7 +64,7 @@ export async function fingerprintOf(connection: string): Promise<string> {
 /** Throws CONFIRM_MISMATCH, with the command that is right. A restore of parts leaves replication and extensions alone. */
 export async function requireDatabase(connection: string, manifest: Manifest, confirm: string, { isWhole = true } = {}): Promise<void> {
   const target = `the live database ${describeConnection(connection)} has`
-  const effects = isWhole ? await withClient(connection, {}, replicationEffects) : []
+  const effects = isWhole ? ['it loses all writes since the backup', ...(await withClient(connection, {}, replicationEffects))] : []
   if (isWhole && hasCron(manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
   const meaning = `this is the database to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`
   requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(connection), target, meaning })
@@ -84,7 +85,7 @@ function requireWhole(manifest: Manifest): void {
   )
 }
 
-async function requireFit(client: Client, connection: string): Promise<void> {
+async function requireFit(client: Client, connection: string, source: string): Promise<void> {
   const {
     rows: [is],
   } = await client.query<{ superuser: boolean; replica: boolean }>(
@@ -100,7 +101,10 @@ async function requireFit(client: Client, connection: string): Promise<void> {
     throw new HoldfastError(
       'SOURCE_UNFIT',
       `Cannot restore ${object} in place: its role is not a superuser, and could not give the tables back to their owners`,
-      { object, next: 'set the connection of the source to a superuser, or restore to a new instance' },
+      {
+        object,
+        next: `put a superuser into sources.${source}.connection, restart the worker (or holdfast dev), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
+      },
     )
 }
 
@@ -205,10 +209,11 @@ async function swap(connection: string, manifest: Manifest, confirm: string, oid
   const ended = async (keptAs: string, lacked: readonly string[] = []): Promise<Swapped> => {
     const warnings = (await withClient(connection, {}, lackingIn)).filter((what) => !lacked.includes(what))
     const notes = await withClient(connection, { database: maintenance }, async (client) => [
+      keptNote(keptAs),
       ...(await dropSlots(client, keptAs, name)),
       ...(await stoppedSubscriptions(client, keptAs, name)),
     ])
-    return { database: name, keptAs, ...(notes.length > 0 && { notes }), ...(warnings.length > 0 && { warnings }) }
+    return { database: name, keptAs, notes, ...(warnings.length > 0 && { warnings }) }
   }
   const keptAs = await keptUnder(connection, maintenance, confirm, name)
   if (keptAs) return ended(keptAs)
@@ -228,6 +233,9 @@ async function swap(connection: string, manifest: Manifest, confirm: string, oid
   await swapNames({ connection, maintenance, live: name, aside, kept, ...(oid !== undefined && { oid }) })
   return ended(kept, lacked)
 }
+
+const keptNote = (name: string): string =>
+  `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${identifier(name)} allow_connections true; to delete it: drop database ${identifier(name)}`
 
 function madeAgain(database: string): HoldfastError {
   return new HoldfastError('STORE_CONFLICT', `Cannot continue with ${database}: another attempt of this restore replaced it`, {

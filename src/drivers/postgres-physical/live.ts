@@ -86,7 +86,9 @@ async function requireCluster(place: LivePlace, manifest: Manifest, confirm: str
   requireConfirmed(manifest, confirm, {
     fingerprint,
     target: absent ? `the place of the cluster, where none is yet, has` : `the cluster in ${place.dataDir} has`,
-    meaning: absent ? 'this is where it belongs' : `this is the cluster to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`,
+    meaning: absent
+      ? 'this is where it belongs'
+      : `this is the cluster to replace (${['it loses all writes after the restored moment', ...effects].join('; ')})`,
   })
 }
 
