@@ -4,6 +4,7 @@ import { HoldfastError, messageOf } from '../core/errors.ts'
 import { quoted } from '../core/shell.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../drivers/postgres-common/session.ts'
+import { validateChecks } from './checks.ts'
 import { definitionsFor, type Dumper } from './definitions.ts'
 import { addForeignKeys } from './foreign-keys.ts'
 import { type Naming, planFor, requireOwner } from './plan.ts'
@@ -38,7 +39,8 @@ export async function copyTablesBack(given: CopyBackOrder): Promise<Copied> {
       const tables = await chosenTables(restored, order)
       const copied = (await committedResult<Copied>(live, order.receipt)) ?? (await write(sessions, tables, order).catch(refusal(order)))
       const recreated = tables.filter(({ name }) => copied.tables.some((one) => one.name === name && one.way === 'recreate'))
-      for (const table of recreated) copied.warnings.push(...(await addForeignKeys(sessions, table)))
+      for (const table of recreated)
+        copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateChecks(live, table)))
       for (const table of recreated) copied.warnings.push(...(await lostDependents(live, table, order.restored)))
       return copied
     }),

@@ -1,16 +1,43 @@
 /** Live sequences that were restarted since the backup: they would hand out the keys of the rows that come back. */
 import { HoldfastError } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
+import type { Client } from '../drivers/postgres-common/connect.ts'
 import type { Plan } from './plan.ts'
 import { countOf, type Sessions, valuesOf } from './sessions.ts'
+import type { Table } from './tables.ts'
+
+/** The sequence of each column of these tables, and of the partitioned tables that they belong to. */
+const SEQUENCES = `with tables (oid) as (
+    select to_regclass(name)::oid from unnest($1::text[]) name union select pg_partition_ancestors(to_regclass(name)) from unnest($1::text[]) name
+  )
+  select attrelid::regclass::text as table, attname as column, seqrelid::regclass::text as name from (
+    select refobjid, refobjsubid, objid from pg_depend
+      where classid = 'pg_class'::regclass and refclassid = 'pg_class'::regclass and refobjid in (table tables) and deptype in ('a', 'i')
+    union select adrelid, adnum, refobjid from pg_attrdef join pg_depend on classid = 'pg_attrdef'::regclass and objid = oid
+      where adrelid in (table tables) and refclassid = 'pg_class'::regclass
+  ) used (relid, number, seqid) join pg_sequence on seqrelid = seqid join pg_attribute on (attrelid, attnum) = (relid, number) order by 3`
+
+/** Names of a restored sequence and of a live one that continues it: under the same name, or for the same column. */
+async function sequencePairs({ restored, live }: Sessions, { tree }: Table): Promise<{ old: string; name: string }[]> {
+  const sequencesOf = async (client: Client, tables: readonly string[]) =>
+    (await client.query<{ table: string; column: string; name: string }>(SEQUENCES, [tables])).rows
+  const before = await sequencesOf(restored, tree)
+  const now = await sequencesOf(live, [...new Set(before.map(({ table }) => table))])
+  return before.flatMap(({ table, column, name: old }) => {
+    const ofColumn = now.filter((one) => one.table === table && one.column === column).map(({ name }) => name)
+    return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))
+  })
+}
 
 /** Each with the statement that moves it past the restored one, and never back. */
-async function restarted({ restored, live }: Sessions, { table }: Plan): Promise<{ name: string; advance: string }[]> {
+async function restarted(sessions: Sessions, { table }: Plan): Promise<{ name: string; advance: string }[]> {
+  const { restored, live } = sessions
   const found = []
-  for (const name of new Set([...table.sequences, ...table.drawsFrom])) {
+  const pairs = new Map((await sequencePairs(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
+  for (const { old, name } of pairs.values()) {
     const [oid] = await valuesOf<number>(live, 'select seqrelid from pg_sequence where seqrelid = to_regclass($1)', name)
     if (oid === undefined) continue
-    const [last] = await valuesOf<string | null>(restored, 'select pg_sequence_last_value($1)', name)
+    const [last] = await valuesOf<string | null>(restored, 'select pg_sequence_last_value($1)', old)
     const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}
       where sign(${last}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${last} and not is_called`
     if ((await live.query(`select ${isBehind}`)).rowCount) found.push({ name, advance: `select setval(${oid}, ${last}) ${isBehind}` })

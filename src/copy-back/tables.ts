@@ -26,15 +26,13 @@ export interface Table {
   keys: string[][]
   /** Sequences that its columns own. */
   sequences: string[]
-  /** Sequences that the defaults of its columns draw from. */
-  drawsFrom: string[]
   /** Triggers that fire on INSERT. */
   triggers: string[]
   /** Rules with which PostgreSQL refuses INSERT … ON CONFLICT. */
   rules: string[]
   /** Tables that its foreign keys refer to. */
   references: string[]
-  /** What DROP … CASCADE takes along: foreign keys of other tables, views, and its place in publications. */
+  /** What DROP … CASCADE takes along: views, its place in publications, and foreign keys, policies, defaults or functions that use it. */
   dependents: string[]
 }
 
@@ -80,6 +78,18 @@ const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) 
   having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
   order by i.indisprimary desc, i.indexrelid`
 
+/** What uses the table, its views, their row types or its sequences, and is not a part of them. The names are never translated. */
+const OTHER_DEPENDENTS = `with dropped (classid, objid) as (
+    select 'pg_class'::regclass, oid from views
+    union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))
+    union select classid, objid from pg_depend where refclassid = 'pg_class'::regclass and refobjid in (table views) and deptype in ('a', 'i')
+  )
+  select concat_ws(' ', named.type, named.identity)
+  from dropped join pg_depend d on (d.refclassid, d.refobjid) = (dropped.classid, dropped.objid) and d.deptype = 'n',
+    pg_identify_object(d.classid, d.objid, d.objsubid) named
+  where (d.classid, d.objid) not in (table dropped)
+    and not exists (select from pg_constraint k where d.classid = 'pg_constraint'::regclass and k.oid = d.objid and k.contype = 'f')`
+
 const TABLE = `with recursive tree (oid) as (
     select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
   ), views (oid) as (
@@ -104,8 +114,6 @@ const TABLE = `with recursive tree (oid) as (
     array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid
       where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
       order by 1) as sequences,
-    array(select s.seqrelid::regclass::text from pg_attrdef a join pg_depend d on d.classid = 'pg_attrdef'::regclass and d.objid = a.oid
-      join pg_sequence s on s.seqrelid = d.refobjid and d.refclassid = 'pg_class'::regclass where a.adrelid = c.oid) as "drawsFrom",
     array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
       where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & 4 <> 0 order by 1) as triggers,
     array(select quote_ident(w.rulename) from pg_rewrite w
@@ -116,5 +124,6 @@ const TABLE = `with recursive tree (oid) as (
       union select 'view ' || oid::regclass::text from views where oid not in (table tree)
       union select format('its place in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
         where r.prrelid in (table tree)
+      union (${OTHER_DEPENDENTS})
       order by 1) as dependents
   from pg_class c where c.oid = $1::regclass`

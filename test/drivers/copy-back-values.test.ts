@@ -66,3 +66,49 @@ it('--no-triggers is refused where it would wake a trigger for replicas', async 
   )
   await expect(copyBack('t', { triggers: false })).rejects.toThrow('ENABLE REPLICA')
 })
+
+const EVENTS = `create table ev (id int generated always as identity, at int, primary key (id, at)) partition by range (at);
+  create table t partition of ev for values from (0) to (9); insert into ev (at) values (1), (1)`
+
+it.each([
+  [
+    'the table was created again',
+    'create table t (id serial primary key, at int); insert into t (at) values (1), (1)',
+    'alter table t rename to broken; create table t (id serial primary key, at int); create view ev as table t',
+  ],
+  ['a partition was emptied', EVENTS, 'truncate ev restart identity'],
+  ['a partition was dropped', EVENTS, 'drop table t; truncate ev restart identity'],
+])('new rows get keys after those that came back, where %s', async (_, before, after) => {
+  await mistake(before, after)
+  await copyBack('t')
+  expect(await values('insert into ev (at) values (1) returning id')).toEqual(['3'])
+})
+
+it('policies, defaults, functions and columns that were dropped with a table are named', async () => {
+  await mistake(
+    `create table t (id serial primary key check (id > 0), boss int references t); create policy own on t using (id > 0); create view v as table t;
+     create table docs (n int default nextval('t_id_seq'), copy t[]); create policy hide on docs using (not exists (table v));
+     create function everyone() returns setof t language sql as 'table t'`,
+    'drop table t cascade',
+  )
+  const lost = [
+    'default value for public.docs.n',
+    'function public.everyone()',
+    'policy hide on public.docs',
+    'table column public.docs.copy',
+    'view public.v',
+  ].join(', ')
+  expect((await preview('t'))?.split('\n')).toContain(`It does not bring back: ${lost}`)
+  expect((await copyBack('t')).warnings).toEqual([expect.stringContaining(`dropped with it: ${lost}. `)])
+})
+
+it('a check that failed only for want of another table is valid again; one that rows violate is named', async () => {
+  await mistake(
+    `create table currencies (c text); create table t (c text); alter table t owner to app; grant select on currencies to app; insert into t values ('EUR');
+     create function known(text) returns bool language sql as $$ select current_user = 'app' and $1 in (table currencies) $$;
+     alter table t add constraint is_known check (known(c)) not valid, add constraint is_dollar check (c = 'USD') not valid`,
+    `drop table t; insert into currencies values ('EUR')`,
+  )
+  expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('the check is_dollar of public.t is NOT VALID')])
+  expect(await values(`select conname from pg_constraint where conrelid = 't'::regclass and convalidated`)).toEqual(['is_known'])
+})
