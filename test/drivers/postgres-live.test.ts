@@ -183,6 +183,28 @@ describe('a restore over a live database', () => {
     await cluster.query('drop table divisors cascade', 'shop')
   })
 
+  it('gives functions the search path of the database, and keeps every search path as it was', async () => {
+    await cluster.query(
+      `create schema "A, ""b"; alter database shop set search_path = '$user', "A, ""b", public; set search_path = "A, ""b";
+       alter role clerk in database shop set search_path = '';
+       create function one() returns int language sql immutable as 'select 1';
+       create function by_path() returns int language sql immutable as 'select one()';
+       create table public.k (n int check (by_path() = 1)); insert into public.k values (1); create materialized view public.v as select by_path()`,
+      'shop',
+    )
+    const settings = () =>
+      cluster.query(
+        `select setrole, setconfig from pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = 'shop' order by 1`,
+      )
+    const before = await settings()
+    const point = await takePoint(createPostgresLogical(config, cluster.connection('shop')), repository, nextRequest())
+    await live.restoreAside(contextFor(), point, source())
+    expect((await live.swap(point, await live.fingerprint())).warnings).toBeUndefined()
+    expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
+    const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
+    expect(sorted(await settings())).toEqual(sorted(before))
+  })
+
   it('a database that another try made again under the same name is not swapped in', async () => {
     const confirm = await live.fingerprint()
     const { database, oid } = await live.restoreAside(contextFor(), manifest, source())

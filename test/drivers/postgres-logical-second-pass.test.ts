@@ -85,7 +85,13 @@ it('the text of a row in a script with INSERT statements is never taken for SQL'
   )
   const file = join(root, 'inserts.sql')
   await run({ program: join(POSTGRES_BIN, 'pg_dump'), args: ['--inserts', `--file=${file}`, cluster.connection('letters')] })
-  const load = { config: { binDir: POSTGRES_BIN }, connection: cluster.connection('loaded'), database: 'loaded', dir: root } as ArchiveLoad
+  const load = {
+    config: { binDir: POSTGRES_BIN },
+    manifest: { versions: {} },
+    connection: cluster.connection('loaded'),
+    database: 'loaded',
+    dir: root,
+  } as ArchiveLoad
   expect(await loadScript(load, file, contextFor().signal)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
@@ -171,4 +177,26 @@ it.each([
   if (how === 'abort') abort.abort()
   else await cluster.query(`select ${how}(pid) ${session}`)
   expect(await outcome).toMatchObject(error)
+})
+
+it.each([
+  // One job builds the slow key while the other one waits for it.
+  [
+    "idle_session_timeout = '500ms'",
+    `create function slow(int) returns int language sql immutable as 'select $1 from pg_catalog.pg_sleep(1.5)';
+     create table t (a int, b int, constraint a_key exclude (slow(a) with =)); insert into t values (1, 1);
+     create index on t (a); create index on t (b); create index on t (a, b); create index on t (b, a); create materialized view v as table t`,
+  ],
+  [
+    "temp_file_limit = '64kB'",
+    `create table t as select n as a from generate_series(1, 50000) n;
+     create function spills() returns int language sql immutable set work_mem = '64kB' as 'select count(*)::int from generate_series(1, 50000)';
+     create table k (n int check (n < spills())); insert into k values (1); create materialized view v as select spills()`,
+  ],
+])('a limit that a database sets for its applications ends no restore: %s', async (limit, contents) => {
+  const name = limit.split(' ')[0] ?? ''
+  await cluster.query(`create database ${name}`)
+  await cluster.query(`${contents}; alter database ${name} set ${limit}`, name)
+  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection(name)), 'table public.v')
+  expect([warnings, failures(assertions), rows.length]).toEqual([[], [], 1])
 })

@@ -17,7 +17,7 @@ import { loadDatabase, loadRoles } from './load.ts'
 import { cronLeftOut, hasCron, isOfCron } from './pg-cron.ts'
 import { piecesOf } from './pieces.ts'
 import { type ReadySource, readyToLoad } from './programs.ts'
-import { copyProperties, copyTablespace, dropDatabase } from './properties.ts'
+import { copyProperties, copySettings, copyTablespace, dropDatabase } from './properties.ts'
 import { MISSING, NOT_VALID } from './second-pass.ts'
 import { requireServerSpace } from '../postgres-common/server-space.ts'
 import { dropSlots, replicationEffects, stoppedSubscriptions } from './slots.ts'
@@ -140,7 +140,11 @@ async function restoreAside(
     const roles = await loadRoles(load, context, { keepExisting: true })
     const onMade = async () => {
       made = await oidOf(server, database)
-      await withClient(server, {}, (client) => copyTablespace(client, name, database))
+      await withClient(server, {}, async (client) => {
+        await copyTablespace(client, name, database)
+        // The second pass and materialized views need it. The other settings could stop the load, and come afterwards.
+        await copySettings(client, name, database, 'search_path')
+      })
     }
     const lacking = [...roles, ...(await loadDatabase(load, context, onMade))]
     await withClient(server, {}, (client) => copyProperties(client, name, database))

@@ -87,7 +87,7 @@ export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass
 type Run = Pick<Pass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
 
 async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Run): Promise<Command> {
-  const { config, connection, database, dir, quarantined } = load
+  const { config, database, dir, quarantined } = load
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (quarantined) args.push('--no-tablespaces')
   if (run.entries) {
@@ -98,7 +98,7 @@ async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Ru
   return {
     program: join(config.binDir, 'pg_restore'),
     args: ['--no-password', ...args, path],
-    env: { ...loadEnvironment(connection, database, run.unchecked ? NO_TRIGGERS : {}), LC_ALL: 'C' },
+    env: { ...loadEnvironment(load, run.unchecked ? NO_TRIGGERS : {}), LC_ALL: 'C' },
   }
 }
 
@@ -122,8 +122,8 @@ export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, 
       object: load.manifest.id,
       next: 'correct what the message names, or restore another recovery point',
     })
-  // Rows of other tables are not there to keep a foreign key.
-  return warnings.filter((warning) => !(NOT_VALID.test(warning) && warning.includes('foreign key')))
+  // A foreign key or a check may need the rows of other tables. A copy-back validates them, where those rows are.
+  return warnings.filter((warning) => !NOT_VALID.test(warning))
 }
 
 async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: readonly Entry[], signal: AbortSignal): Promise<string[]> {
@@ -153,8 +153,10 @@ async function restoreKeysFirst(
 }
 
 /** Settings of the session win over those of roles and databases, which were for the source's programs. */
-export function loadEnvironment(connection: string, database: string, more: Record<string, string> = {}): Record<string, string> {
-  return programEnvironment(withDatabase(connection, database), {
+export function loadEnvironment(load: ArchiveLoad, more: Record<string, string> = {}): Record<string, string> {
+  return programEnvironment(withDatabase(load.connection, load.database), {
+    // A job waits idle while another one builds a key. Older servers refuse the name.
+    ...(Number.parseInt(load.manifest.versions['postgresql'] ?? '', 10) >= 14 && { idle_session_timeout: '0' }),
     default_transaction_read_only: 'off',
     lc_messages: 'C',
     lock_timeout: '0',

@@ -103,7 +103,7 @@ async function runPsql(load: ArchiveLoad, file: string, { settings, start, end }
   const first = join(load.dir, 'settings')
   await writeFile(first, `${settings.join('\n')}\n`)
   const args = ['-Xqw', '--set=ON_ERROR_STOP=1', '--set=VERBOSITY=terse', '--output=/dev/null', `--file=${first}`, '--file=-']
-  const env = { ...loadEnvironment(load.connection, load.database, NO_TRIGGERS), LC_ALL: 'C' }
+  const env = { ...loadEnvironment(load, NO_TRIGGERS), LC_ALL: 'C' }
   const psql = { program: join(load.config.binDir, 'psql'), args, env }
   const stdin = createReadStream(file, { start, end: end - 1, highWaterMark: 1024 * 1024 })
   const chain = startChain([psql], { stdin, signal })

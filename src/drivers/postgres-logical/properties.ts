@@ -12,24 +12,37 @@ const LISTS = [
   'unix_socket_directories',
 ]
 
+/** The elements of such a `value` as literals. SQL takes no empty name in double quotes, which `search_path = ''` is stored as. */
+const ELEMENTS = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
+  from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
+
 /** Copies them from one database of the server to another. */
 export async function copyProperties(client: Client, from: string, to: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
-    `with source as (select * from pg_database where datname = $1),
-       rights as (select (aclexplode(datacl)).* from source),
-       settings as (
-         select r.rolname, split_part(setting, '=', 1) as name, substr(setting, strpos(setting, '=') + 1) as value
-         from source join pg_db_role_setting s on s.setdatabase = source.oid left join pg_roles r on r.oid = s.setrole, unnest(s.setconfig) as setting)
+    `with source as (select * from pg_database where datname = $1), rights as (select (aclexplode(datacl)).* from source)
      select format('alter database %I owner to %I', $2::text, pg_get_userbyid(datdba)) as statement from source
      union all select format('alter database %I connection limit %s', $2::text, datconnlimit) from source
      union all select format('alter database %I is_template true', $2::text) from source where datistemplate
      union all select format('revoke all on database %I from public, %I', $2::text, pg_get_userbyid(datdba)) from source where datacl is not null
      union all select format('grant %s on database %I to %s%s', privilege_type, $2::text,
          case when grantee = 0 then 'public' else quote_ident(pg_get_userbyid(grantee)) end, case when is_grantable then ' with grant option' else '' end) from rights
-     union all select format('comment on database %I is %L', $2::text, shobj_description(oid, 'pg_database')) from source where shobj_description(oid, 'pg_database') is not null
-     union all select format('alter %s set %I to %s', case when rolname is null then format('database %I', $2::text) else format('role %I in database %I', rolname, $2::text) end,
-         name, case when name = any($3) then value else quote_literal(value) end) from settings`,
-    [from, to, LISTS],
+     union all select format('comment on database %I is %L', $2::text, shobj_description(oid, 'pg_database')) from source where shobj_description(oid, 'pg_database') is not null`,
+    [from, to],
+  )
+  for (const { statement } of rows) await client.query(statement)
+  await copySettings(client, from, to)
+}
+
+/** Those of the database, and of each role in it; with `only`, the one setting of that name. */
+export async function copySettings(client: Client, from: string, to: string, only?: string): Promise<void> {
+  const { rows } = await client.query<{ statement: string }>(
+    `with settings as (
+       select r.rolname, split_part(setting, '=', 1) as name, substr(setting, strpos(setting, '=') + 1) as value
+       from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid left join pg_roles r on r.oid = s.setrole, unnest(s.setconfig) as setting
+       where d.datname = $1)
+     select format('alter %s set %I to %s', case when rolname is null then format('database %I', $2::text) else format('role %I in database %I', rolname, $2::text) end,
+       name, case when name = any($3) then ${ELEMENTS} else quote_literal(value) end) as statement from settings where name = coalesce($4, name)`,
+    [from, to, LISTS, only],
   )
   for (const { statement } of rows) await client.query(statement)
 }

@@ -119,7 +119,8 @@ async function startScratch(
   if (hasCron(manifest)) await allowCron(join(dir, 'data'), name)
   await choosePreload(join(dir, 'data'), config.binDir, manifest.versions, ['pg_cron'])
   await startAgain(config, dir, context.signal)
-  const connection = formatConnection({ ...words(dir, manifest), dbname: 'template1' })
+  // The limit comes back with the settings of the database, and an index may need more. On a live server it protects the disk.
+  const connection = formatConnection({ ...words(dir, manifest), dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (name === 'postgres') await withClient(connection, {}, (client) => client.query('drop database postgres'))
   return { connection, database: name }
 }
