@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { createCluster, POSTGRES_BIN, postgresBin } from '../../scripts/toolbox/postgres.ts'
+import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
 import { makeAgain } from '../../src/drivers/postgres-logical/second-pass.ts'
@@ -200,3 +201,21 @@ it.each([
   const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection(name)), 'table public.v')
   expect([warnings, failures(assertions), rows.length]).toEqual([[], [], 1])
 })
+
+it.each([
+  ['script', { parts: ['plain', 'globals'] }],
+  ['selection', { tables: ['k'] }],
+] satisfies [string, Partial<LogicalSourceConfig>][])(
+  'a %s has no settings, and gets the search path of its database',
+  async (name, config) => {
+    await cluster.query(`create database ${name}`)
+    await cluster.query(
+      `create schema app; alter database ${name} set search_path = app, public; set search_path = app;
+     create table k (n int); insert into k values (1); ${config.tables ? '' : `${BY_PATH} alter table k add check (by_path() = 1)`}`,
+      name,
+    )
+    const ask = `select n, setconfig from app.k, pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = '${name}'`
+    const { assertions, warnings, rows } = await roundTrip(driverOf(config, cluster.connection(name)), ask)
+    expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1, setconfig: ['search_path=app, public'] }]])
+  },
+)

@@ -17,6 +17,8 @@ export interface DatabaseFacts {
   icuLocale: string | null
   /** Manifests of before do not have it. */
   icuRules?: string | null
+  /** The database's own, if it sets one. Manifests of before do not have it. */
+  searchPath?: string | null
   /** Version of the library that sorts text: another one may read indexes in another order. */
   collationVersion: string | null
   bytes: number
@@ -38,6 +40,8 @@ export async function factsOf(client: Client): Promise<DatabaseFacts> {
     `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
        coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
+       (select substr(setting, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) setting
+         where setdatabase = d.oid and setrole = 0 and starts_with(setting, 'search_path=')) as "searchPath",
        pg_get_userbyid(10) as "bootstrapRole", current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica,
        current_setting('server_version') as version, current_setting('server_version_num')::int as "versionNumber",
        case when has_function_privilege('pg_control_system()', 'execute') then (select system_identifier::text from pg_control_system()) end as "systemId",
@@ -52,7 +56,18 @@ export async function factsOf(client: Client): Promise<DatabaseFacts> {
 /** The part of the facts that a restore reads from the manifest again. */
 export type RecordedDatabase = Pick<
   DatabaseFacts,
-  'name' | 'owner' | 'encoding' | 'collate' | 'ctype' | 'provider' | 'icuLocale' | 'icuRules' | 'bytes' | 'bootstrapRole' | 'roles'
+  | 'name'
+  | 'owner'
+  | 'encoding'
+  | 'collate'
+  | 'ctype'
+  | 'provider'
+  | 'icuLocale'
+  | 'icuRules'
+  | 'searchPath'
+  | 'bytes'
+  | 'bootstrapRole'
+  | 'roles'
 >
 
 /** Stands in the manifest's consistency, beside the selection that was dumped. */
@@ -62,8 +77,21 @@ export interface RecordedSource {
 }
 
 export function recorded(facts: DatabaseFacts): RecordedDatabase {
-  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, bytes, bootstrapRole, roles } = facts
-  return { name, owner, encoding, collate, ctype, provider, icuLocale, ...(icuRules && { icuRules }), bytes, bootstrapRole, roles }
+  const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = facts
+  return {
+    name,
+    owner,
+    encoding,
+    collate,
+    ctype,
+    provider,
+    icuLocale,
+    ...(icuRules && { icuRules }),
+    ...(searchPath && { searchPath }),
+    bytes,
+    bootstrapRole,
+    roles,
+  }
 }
 
 /** The database and selection of a point; throws INTEGRITY where the manifest does not say. */

@@ -11,6 +11,7 @@ import { patientEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
 import { destroyInstance, makeFolder, makeScratchFolder, postgresUser, socketDirOf, startInstance } from '../postgres-common/instance.ts'
 import { choosePreload } from '../postgres-common/preload.ts'
+import { identifier } from '../postgres-common/sql.ts'
 import { recordedIn } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import { allowCron, hasCron } from './pg-cron.ts'
@@ -59,7 +60,8 @@ export async function restoreScratch(
     await makeFolder(dump, config.osUser)
     const load = { config, manifest, source, connection, database, dir: dump, jobs: config.jobs, quarantined: true, tables }
     context.onProgress({ phase: 'roles' })
-    const warnings = [...(await loadRoles(load, context, { tablespaces: true })), ...(await loadDatabase(load, context))]
+    const warnings = await loadRoles(load, context, { tablespaces: true })
+    warnings.push(...(await loadDatabase(load, context, () => restoreSearchPath(connection, manifest))))
     await removeDump(dump)
     const target: Target = { kind: 'scratch', dir, connection: formatConnection({ ...words(dir, manifest), dbname: database }), database }
     context.onProgress({ phase: 'analyze' })
@@ -69,6 +71,16 @@ export async function restoreScratch(
     await destroyInstance(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
+}
+
+/** A script or a selection of tables has no settings of its database, and the second pass needs this one. */
+async function restoreSearchPath(connection: string, manifest: Manifest): Promise<void> {
+  const { name, searchPath } = recordedIn(manifest).database
+  if (!searchPath) return
+  await withClient(connection, {}, async (client) => {
+    await client.query(`select set_config('search_path', $1, false)`, [searchPath])
+    await client.query(`alter database ${identifier(name)} set search_path from current`)
+  })
 }
 
 /** A dump carries no statistics, and without them a check may take for ever. Gives warnings. */
