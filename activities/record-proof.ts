@@ -47,9 +47,9 @@ export async function recordFailedRestore(services: Services, failed: FailedRest
   })
 }
 
-/** A stored object of this recovery point is not what was written. The same code about anything else may mean a live server. */
-export const isDamageOf = ({ artifacts, reference }: Manifest, { code, object }: HoldfastError): boolean =>
-  code === 'INTEGRITY' && object !== undefined && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
+/** A stored object of this recovery point is certainly not what was written. INTEGRITY alone may also mean a key or a live server. */
+export const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
+  details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
 
 /**
  * Whether a restore to a new instance failed because of the data, and not of the worker. `details.isDataAtFault` tells them

@@ -87,5 +87,5 @@ async function* resumed(store: Reader, artifact: Artifact, { signal, resumes = 8
 }
 
 function damaged(artifact: Artifact, message: string): HoldfastError {
-  return new HoldfastError('INTEGRITY', message, { object: artifact.key })
+  return new HoldfastError('INTEGRITY', message, { object: artifact.key, details: { isDamaged: true } })
 }

@@ -134,6 +134,8 @@ interface StageEnd {
 
 /** What a program says when the one after it has gone: the kernel connects them by sockets. */
 const CUT_OFF = /broken pipe|connection reset/i
+/** What age says once the key has opened the header. */
+const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
 
 /**
  * What age, zstd and dd say, as codes. All of them are heard: when one ends badly its neighbours do too, and which the
@@ -151,7 +153,10 @@ function fromPrograms(artifact: Artifact, error: HoldfastError): HoldfastError {
   if (unpacking.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
   const broken = unpacking.find(failedItself)
   return broken
-    ? new HoldfastError('INTEGRITY', `Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, about)
+    ? new HoldfastError('INTEGRITY', `Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
+        ...about,
+        details: { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) },
+      })
     : blameConsumer(stages, error)
 }
 

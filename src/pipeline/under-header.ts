@@ -12,7 +12,8 @@ import { takeHeader } from './age-header.ts'
 export type HeadersOf = (artifact: Pick<Artifact, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
 
 /** What age says where an identity is not that of any recipient, or is none at all. */
-export const WRONG_KEY = /no identity matched|unknown identity type|malformed secret key|failed to read ".*": error at line/
+export const WRONG_KEY =
+  /no identity matched|unknown identity type|malformed secret key|failed to read ".*": error at line|age: error: reading "/
 
 interface Opening {
   identityFile: string

@@ -224,6 +224,7 @@ describe('a recovery point whose restore failed', () => {
     const id = await publish()
     const errors = [
       new HoldfastError('TARGET_NOT_REACHED', 'the WAL ends', { details: { isDataAtFault: true } }),
+      new HoldfastError('INTEGRITY', 'pgBackRest cannot read its info file', { object: STANZA }),
       new HoldfastError('INTEGRITY', 'the copy ended while it replayed', { object: '/scratch/data' }),
     ]
     for (const error of errors) expect(await restore(id, { to: 'latest' }, throwing(error))).toMatchObject({ code: error.code })

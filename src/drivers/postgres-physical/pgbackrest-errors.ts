@@ -89,7 +89,8 @@ function meaningOf(error: HoldfastError, object: string): HoldfastError | undefi
     object,
     next: found.next,
     cause: error,
-    details: error.details,
+    // Its local processes read the files of a backup, after the repository was opened.
+    details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(said) }) },
     ...(found.retryable === undefined ? {} : { retryable: found.retryable }),
   })
 }

@@ -1,4 +1,4 @@
-import { mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readFile, readdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -90,9 +90,13 @@ describe('a key', () => {
     await expect(readBack(store, artifact, { identityFile: stranger.file })).rejects.toMatchObject({ code: 'KEY_WRONG' })
   })
 
-  it('that is no key at all is KEY_WRONG', async () => {
-    const file = join(dir, 'junk.txt')
-    await writeFile(file, 'not a key\n')
+  it.each([
+    ['other text', (file: string) => writeFile(file, 'not a key\n')],
+    ['an empty file', (file: string) => writeFile(file, '')],
+    ['a folder', (file: string) => mkdir(file)],
+  ])('that is %s is KEY_WRONG, and no damage', async (name, create) => {
+    const file = join(dir, name)
+    await create(file)
     await expect(source(store, file).feed(artifact, shell('cat > /dev/null'))).rejects.toMatchObject({ code: 'KEY_WRONG' })
   })
 
