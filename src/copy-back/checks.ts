@@ -2,6 +2,7 @@
 import { messageOf } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { runAsOwner } from './as-owner.ts'
+import { type Sessions, valuesOf } from './sessions.ts'
 import type { Table } from './tables.ts'
 
 const UNVALIDATED = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
@@ -24,4 +25,24 @@ export async function validateChecks(live: Client, { tree }: Table): Promise<str
     }
   }
   return warnings
+}
+
+/**
+ * Statements that add the NOT VALID checks which a partition has from its table: pg_dump leaves them out, and ATTACH PARTITION
+ * demands them, as valid as they are in the live table.
+ */
+export async function inheritedChecks({ restored, live }: Sessions, { name }: Table): Promise<string[]> {
+  const { rows } = await restored.query<{ parent: string; check: string }>(
+    `select inhparent::regclass::text as parent, conname as check from pg_constraint join pg_inherits on inhrelid = conrelid
+     join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype = 'c' and not convalidated and not conislocal`,
+    [name],
+  )
+  return valuesOf(
+    live,
+    `select format('alter table %s add constraint %I %s', $1::text, conname, pg_get_constraintdef(oid)) from pg_constraint
+     where conrelid = to_regclass($2) and conname = any($3::name[])`,
+    name,
+    rows[0]?.parent,
+    rows.map(({ check }) => check),
+  )
 }

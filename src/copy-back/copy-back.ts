@@ -113,8 +113,8 @@ async function lostDependents(live: Client, { name, dependents }: Table, restore
 
 /** By SQLSTATE. */
 const ADVICE: Record<string, string> = {
-  '23503': 'restore the table that it refers to as well, and copy both back together: repeat --table',
-  '23514': `if a partition was dropped, restore that one by its own name. ${INTO}`,
+  '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO}`,
+  '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose a name that is free: --into NAME',
   '42501': `grant that right to the table's owner. If it needs a superuser, make one the connection of the source, and restart the worker`,

@@ -8,6 +8,7 @@ import { identifier } from '../drivers/postgres-common/sql.ts'
 import { type Entry, readHead, sqlNameOf } from '../drivers/postgres-logical/archive-head.ts'
 import { serverVersion } from '../drivers/postgres-logical/programs.ts'
 import { startChain } from '../process/chain.ts'
+import { inheritedChecks } from './checks.ts'
 import type { Plan } from './plan.ts'
 import { grantsOf, policiesOf, schemaOf } from './rights.ts'
 import { type Sessions, valuesOf } from './sessions.ts'
@@ -68,7 +69,8 @@ async function newTable(
   return { ...created, grants: [`grant all on ${target} to ${identifier(bareOwner)}`] }
 }
 
-async function recreation({ restored }: Sessions, table: Table, entries: readonly Entry[]): Promise<Partial<Definitions>> {
+async function recreation(sessions: Sessions, table: Table, entries: readonly Entry[]): Promise<Partial<Definitions>> {
+  const { restored } = sessions
   const indexes = await valuesOf(
     restored,
     'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
@@ -101,7 +103,7 @@ async function recreation({ restored }: Sessions, table: Table, entries: readonl
   return {
     relations,
     beforeRows: [...sqlOf(stages.before), ...positions],
-    afterRows: [...sqlOf(stages.after), ...statistics],
+    afterRows: [...sqlOf(stages.after), ...statistics, ...(await inheritedChecks(sessions, table))],
     grants,
     attach: sqlOf(stages.attach),
   }

@@ -35,7 +35,7 @@ async function restarted(sessions: Sessions, { table }: Plan): Promise<{ name: s
   const found = []
   const pairs = new Map((await sequencePairs(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
   for (const { old, name } of pairs.values()) {
-    const [oid] = await valuesOf<number>(live, 'select seqrelid from pg_sequence where seqrelid = to_regclass($1)', name)
+    const [oid] = await valuesOf<number>(live, 'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle', name)
     if (oid === undefined) continue
     const [last] = await valuesOf<string | null>(restored, 'select pg_sequence_last_value($1)', old)
     const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}

@@ -10,9 +10,12 @@ export interface Sessions {
   live: Client
 }
 
-/** Both print a value alike, whatever their databases are set to. A query ends soon after its worker, and its locks with it. */
+/**
+ * Both print a value alike, whatever their databases are set to. A query ends soon after its worker, and its locks with it.
+ * JIT would compile each of thousands of partitions.
+ */
 const SETTINGS = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
-  set lc_monetary = 'C'; set client_encoding = 'UTF8';
+  set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;
   select set_config(name, '2000', false) from pg_settings where name = 'client_connection_check_interval'`
 
 /** Applications queue behind a session that waits for a lock, so this one gives up early. */

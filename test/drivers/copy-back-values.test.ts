@@ -112,3 +112,25 @@ it('a check that failed only for want of another table is valid again; one that 
   expect((await copyBack('t')).warnings).toEqual([expect.stringContaining('the check is_dollar of public.t is NOT VALID')])
   expect(await values(`select conname from pg_constraint where conrelid = 't'::regclass and convalidated`)).toEqual(['is_known'])
 })
+
+it.each([
+  ['as it was', '', 'false'],
+  ['valid in the live database only', 'alter table t validate constraint positive', 'true'],
+])('a dropped partition comes back under a check that is NOT VALID: %s', async (_, since, isValid) => {
+  await mistake(
+    `create table t (id int) partition by list (id); create table t1 partition of t for values in (1); insert into t values (1);
+     alter table t add constraint positive check (id > 0) not valid`,
+    `drop table t1; ${since}`,
+  )
+  expect((await copyBack('t1')).warnings).toEqual([])
+  expect(await values(`select id, convalidated from t, pg_constraint where conrelid = 't1'::regclass`)).toEqual([`1 ${isValid}`])
+})
+
+it('a sequence that has cycled is not taken for a restarted one', async () => {
+  await mistake(
+    `create sequence ticket maxvalue 3 cycle; create table t (id int primary key, ticket int default nextval('ticket')); insert into t values (1), (2), (3)`,
+    'insert into t values (4); delete from t where id = 2; update t set ticket = 0 where id = 1',
+  )
+  expect((await copyBack('t')).tables).toMatchObject([{ rows: 1 }])
+  expect(await values(`select nextval('ticket')`)).toEqual(['2'])
+})

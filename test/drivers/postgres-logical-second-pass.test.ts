@@ -211,7 +211,7 @@ it.each([
     await cluster.query(`create database ${name}`)
     await cluster.query(
       `create schema app; alter database ${name} set search_path = app, public; set search_path = app;
-     create table k (n int); insert into k values (1); ${config.tables ? '' : `${BY_PATH} alter table k add check (by_path() = 1)`}`,
+     create table k (n int); insert into k values (1); ${'tables' in config ? '' : `${BY_PATH} alter table k add check (by_path() = 1)`}`,
       name,
     )
     const ask = `select n, setconfig from app.k, pg_db_role_setting join pg_database d on d.oid = setdatabase where datname = '${name}'`
