@@ -301,7 +301,7 @@ function ambiguous(target: TargetMoment, branches: Branch[]): HoldfastError {
     `${describeTarget(target)} is on the timelines ${timelines.join(' and ')}, which differ at that moment`,
     {
       object: describeTarget(target),
-      next: `choose one: --timeline ${timelines.at(-1)}`,
+      next: `add --timeline ${timelines.at(-1)} for the newest history, or --timeline ${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover gave up`,
       details: { timelines, windows: branches.map((branch) => branch.window) },
     },
   )

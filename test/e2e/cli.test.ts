@@ -352,7 +352,9 @@ describe('a physical point', { timeout: 400_000 }, () => {
     const [now] = await primary.query('select to_json(clock_timestamp()) as time')
     await primary.query('insert into visits values (2)')
     await primary.query('drop table visits')
-    await ask(0, 'restore', PHYSICAL, '--table', 'visits', '--time', String(now?.['time']), '--into', 'visits_before')
+    const restore = ['restore', PHYSICAL, '--table', 'visits', '--time', String(now?.['time'])]
+    expect((await refused(...restore, '--timeline', '9')).message).toContain('timeline 9')
+    await ask(0, ...restore, '--into', 'visits_before')
     expect(await primary.query('select id from visits_before')).toEqual([{ id: 1 }])
   })
 

@@ -24,6 +24,7 @@ interface RestoreOptions {
   part?: string[]
   table?: string[]
   time?: string
+  timeline?: number
   mode?: string
   to?: string
   toSequence?: number
@@ -59,6 +60,7 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--into <place>', 'restore to this folder, name or new table; with --offline a new folder')
     .option('--table <name>', 'restore this table, and show what copy-back would change; repeatable', again)
     .option('--time <time>', 'with --table: as it was at this time, from a physical backup')
+    .option('--timeline <number>', 'with --time: choose the timeline, if that time is on several', Number)
     .option('--part <name>', 'restore only this part, like a file, a collection or a schema; repeatable', again)
     .addOption(
       new Option('--mode <mode>', 'existing data: refuse it (empty), replace it, or add to it (upsert)').choices([
@@ -113,6 +115,7 @@ export function addRestoreCommands(program: Command, action: Action): void {
 /** What means nothing without another option: ignored, it would let somebody believe that it was heeded. */
 const NEEDS = {
   inPlace: { '--confirm': 'confirm' },
+  time: { '--timeline': 'timeline' },
   offline: {
     '--identity': 'identity',
     '--public-key': 'publicKey',
@@ -157,6 +160,7 @@ function refuseIgnored(o: RestoreOptions): void {
     })
   for (const [needed, option] of [
     ['inPlace', '--in-place'],
+    ['time', '--time'],
     ['offline', '--offline'],
   ] as const) {
     const ignored = Object.entries(NEEDS[needed]).find(([, key]) => o[key] !== undefined)?.[0]

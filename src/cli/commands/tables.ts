@@ -34,7 +34,14 @@ export async function restoreTables(
   context: CommandContext,
   source: string,
   point: string | undefined,
-  { table: tables, into, by: requestedBy, time, repository }: TableOptions & { time?: string; repository?: string },
+  {
+    table: tables,
+    into,
+    by: requestedBy,
+    time,
+    timeline,
+    repository,
+  }: TableOptions & { time?: string; timeline?: number; repository?: string },
 ): Promise<void> {
   if (time !== undefined && point !== undefined)
     throw new HoldfastError('INPUT_INVALID', '--time cannot be combined with a recovery point', {
@@ -44,7 +51,7 @@ export async function restoreTables(
   if (into !== undefined && tables.length > 1)
     throw new HoldfastError('INPUT_INVALID', '--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
   const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
-  const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time } }
+  const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time, timeline } }
   const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })
   if (into === undefined || !restored?.tables?.length) return context.output.result(restored, outcomeLines(type, restored))
   const place = { source, instance: restored.instance, host: restored.host }

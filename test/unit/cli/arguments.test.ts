@@ -102,6 +102,7 @@ describe('wrong words', () => {
   it.each([
     [['--offline', '--part', 'x'], '--part cannot be combined with --offline, which restores the whole recovery point'],
     [['--repository', 'folder:/b'], '--repository needs --offline'],
+    [['--timeline', '2'], '--timeline needs --time'],
     [['--identity', 'i'], '--identity needs --offline'],
     [['--public-key', 'a=YQ=='], '--public-key needs --offline'],
     [['--engine-setting', 'a=b'], '--engine-setting needs --offline'],
