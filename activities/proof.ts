@@ -3,13 +3,14 @@ import { mkdir, rm } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../src/contract/results.ts'
+import { HoldfastError } from '../src/core/errors.ts'
 import type { Assertion, Manifest, Proof, ProofDepth } from '../src/core/records.ts'
 import { createSource, type SourceOptions } from '../src/pipeline/read.ts'
 import type { Store } from '../src/storage/store.ts'
 import { withProgress, type RunningContext } from './context.ts'
 import { createFindPoint } from './find-point.ts'
 import { lookAt, refuseEmpty } from './look.ts'
-import { createDamageRecord, isDataAtFault, recordOnce } from './record-proof.ts'
+import { createDamageRecord, recordOnce } from './record-proof.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 import { createThaw } from './thaw.ts'
 
@@ -110,9 +111,13 @@ export function createProofActivities(services: Services) {
   }
 }
 
-/** A fault of the recovery point is recorded as a failed check; a fault of the worker is only thrown. */
+/**
+ * A fault of the recovery point is recorded as a failed check; a fault of the worker is only thrown. `details.isDataAtFault` tells
+ * them apart where the code cannot. Damaged and missing objects are left to the workflow, which looks for a replica.
+ */
 function orRefused(error: unknown): { refused: Assertion } {
-  if (!isDataAtFault(error)) throw error
+  if (!(error instanceof HoldfastError) || error.retryable) throw error
+  if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
   return { refused: { name: 'restore', ok: false, expected: 'everything comes back', actual: error.message } }
 }
 

@@ -1,7 +1,7 @@
 /** Verifications as they are written into the catalogue, and restores that failed for a fault of their recovery point. */
 import { hostname } from 'node:os'
 import type { Catalog } from '../src/catalog/catalog.ts'
-import { HoldfastError } from '../src/core/errors.ts'
+import type { HoldfastError } from '../src/core/errors.ts'
 import type { Manifest, Proof } from '../src/core/records.ts'
 import { withProgress } from './context.ts'
 import { openSource, type Services } from './services.ts'
@@ -50,13 +50,6 @@ export async function recordFailedRestore(services: Services, failed: FailedRest
 /** A stored object of this recovery point is certainly not what was written. INTEGRITY alone may also mean a key or a live server. */
 export const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
-
-/**
- * Whether a restore to a new instance failed because of the data, and not of the worker. `details.isDataAtFault` tells them
- * apart where the code cannot. Damaged and missing objects are not meant: a replica may have them.
- */
-export const isDataAtFault = (error: unknown): error is HoldfastError =>
-  error instanceof HoldfastError && !error.retryable && Boolean(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')
 
 /** A try that was killed after it recorded its proof records no second one of the same run. */
 export async function recordOnce(catalog: Catalog, proof: Proof): Promise<void> {

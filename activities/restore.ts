@@ -11,7 +11,7 @@ import { offerTables } from './copy-back.ts'
 import { switchWal } from './find-base.ts'
 import { instanceDir, withOwnInstance } from './instances.ts'
 import { refuseOwnDatabase } from './own-database.ts'
-import { isDamageOf, isDataAtFault, recordFailedRestore } from './record-proof.ts'
+import { isDamageOf, recordFailedRestore } from './record-proof.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 
 interface Point {
@@ -171,7 +171,7 @@ async function blamePoint(
 ): Promise<unknown> {
   if (!(error instanceof HoldfastError)) return error
   const isDamaged = isDamageOf(manifest, error)
-  if (!isDamaged && !(isLikeVerification && isDataAtFault(error))) return error
+  if (!isDamaged && !(isLikeVerification && error.details['isDataAtFault'] === true)) return error
   const { source, id } = manifest
   const { code, message, object, details } = error
   const failed = { source, id, repository, problem: message, workflowId, runId }

@@ -239,6 +239,7 @@ describe('a recovery point whose restore failed', () => {
       await prove(id, 'restore', throwing(error))
       await restore(id, {}, throwing(error))
     }
+    await restore(id, {}, throwing(new HoldfastError('PROCESS_FAILED', 'pg_restore is too old', { retryable: false })))
     expect(await catalog.proofsOf('orders', id)).toEqual([])
   })
 
