@@ -267,7 +267,13 @@ it('a check that differs fails a verification and an equal one passes, also for 
 
 it('a script of another version is loaded without the settings and notes that this server does not know', async () => {
   await cluster.query('create database newer')
-  const load = { config: { binDir: POSTGRES_BIN }, connection: cluster.connection('newer'), database: 'newer', dir: root } as ArchiveLoad
+  const load = {
+    config: { binDir: POSTGRES_BIN },
+    manifest: { versions: {} },
+    connection: cluster.connection('newer'),
+    database: 'newer',
+    dir: root,
+  } as ArchiveLoad
   const loading = async (...lines: string[]) => {
     await writeFile(join(root, 'script'), lines.join('\n'))
     return loadScript(load, join(root, 'script'), contextFor().signal)
