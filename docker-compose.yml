@@ -150,11 +150,22 @@ services:
       <<: *health
       test: [CMD, wget, -q, --no-check-certificate, -O, /dev/null, https://127.0.0.1:7070/health]
 
+  # Creates the repository and writes its ID into holdfast.yaml, once. Fails if the volume "s3" was lost since.
+  repository:
+    <<: *holdfast
+    restart: "no"
+    depends_on:
+      s3: { condition: service_healthy }
+    command: [--config, /keys/made/holdfast.yaml, repository, init, hot]
+    volumes:
+      - keys:/keys
+
   worker:
     <<: *holdfast
     depends_on:
       keys: { condition: service_completed_successfully }
       s3: { condition: service_healthy }
+      repository: { condition: service_completed_successfully }
       temporal-namespace: { condition: service_completed_successfully }
     environment:
       HOLDFAST_CONFIG: /keys/made/holdfast.yaml
@@ -173,6 +184,7 @@ services:
     depends_on:
       keys: { condition: service_completed_successfully }
       s3: { condition: service_healthy }
+      repository: { condition: service_completed_successfully }
       temporal-namespace: { condition: service_completed_successfully }
     environment: &site-environment
       SITE: east

@@ -72,6 +72,8 @@ export const together = (all: readonly Known[]): Known => ({
 /** In its own repository, or in another one that has copies of them. */
 export async function knownOf(services: Services, source: string, repository?: string): Promise<Known> {
   const catalog = await services.catalog(repositoryOf(services.config, source, repository))
+  // An empty mount point lists no recovery points, so all WAL, which may be stored elsewhere, would look unneeded.
+  await catalog.checkRepositoryId()
   const { points, problems } = await catalog.survey(source)
   const failed = standingFailures(points).map(({ id }) => id)
   const found: Point[] = []

@@ -63,6 +63,7 @@ export function createCopyActivities(services: Services) {
         const { kinds, newest } = targetOf({ source, to })
         const rules = retentionRules(sourceOf(config, source), to)
         const { store, catalog } = await openSource(services, source)
+        await (await services.catalog(to)).checkRepositoryId()
         const [here, there] = [await catalog.listPoints(source), await (await services.catalog(to)).listPoints(source)]
         const now = new Date()
         const choose = (thawed?: ReadonlySet<string>) => chooseCopies(here, there, { kinds, newest, rules, most: MOST, thawed }, now)

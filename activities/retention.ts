@@ -120,6 +120,7 @@ async function planOf(services: Services, source: string, repository: string | u
   const { config } = services
   const configured = sourceOf(config, source)
   const place = repositoryOf(config, source, repository)
+  await (await services.catalog(place)).checkRepositoryId()
   const points = await (await services.catalog(place)).listPoints(source)
   const failed = standingFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0

@@ -39,6 +39,7 @@ export function createRotation(services: Services) {
         for (const repository of placesOf(config, source)) {
           const at = repository === undefined ? { source } : { source, repository }
           const { store, catalog } = await openSource(services, source, repository)
+          await catalog.checkRepositoryId()
           const all = await catalog.listPoints(source)
           const there = all.filter(({ id }) => !seen.has(id))
           for (const { id } of there) seen.add(id)

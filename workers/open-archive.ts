@@ -59,5 +59,5 @@ async function openIn(config: Config, archive: string, repository: string) {
   const found = config.repositories[repository]
   if (!found) throw new HoldfastError('NOT_FOUND', `There is no repository "${repository}"`, { object: repository })
   const verifier = createVerifier(config.signing.publicKeys)
-  return { archive, store: await openStore(found), verifier, identityFile: config.encryption.identityFile }
+  return { archive, store: await openStore(repository, found), verifier, identityFile: config.encryption.identityFile }
 }

@@ -38,7 +38,7 @@ function wire(config: Config): Omit<WiredServices, 'client'> {
     return made
   }
   const store = (repository: string) =>
-    once(stores, repository, async () => openStore(named('repository', config.repositories, repository)))
+    once(stores, repository, async () => openStore(repository, named('repository', config.repositories, repository)))
   return {
     config,
     store,

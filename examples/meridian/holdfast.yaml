@@ -2,7 +2,7 @@
 # A checkpoint every night, verified at once. Keeps the newest 7, and the newest 10 incremental ones.
 # This follows docs/plans/meridian.md.
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   backups:
     type: folder
     path: /home/meridian/.meridian/backups # create it first: install -d -m 700

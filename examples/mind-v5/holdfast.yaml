@@ -4,7 +4,7 @@
 
 temporal: { address: temporal.mind.internal:7233, namespace: holdfast }
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   hot: { type: s3, bucket: mind-backups-production, region: us-east-1, storageClass: STANDARD_IA }
 
 encryption:

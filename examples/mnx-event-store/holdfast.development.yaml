@@ -1,6 +1,6 @@
 # MNX on a developer's machine: the event log every day, the whole database every week. Keeps both for a week.
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   local: { type: folder, path: /srv/mnx-backups }
 
 encryption:

@@ -5,7 +5,7 @@
 
 temporal: { address: temporal.mnx.internal:7233, namespace: holdfast }
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   near: { type: s3, bucket: mnx-backups, region: eu-central-1 }
   far: { type: s3, bucket: mnx-backups-far, region: eu-west-1 } # in another region
 

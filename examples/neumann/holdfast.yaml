@@ -3,7 +3,7 @@
 # year. The log is kept for recovery to any moment. This follows docs/plans/neumann.md.
 # The nodes archive their log with: archive_command = "holdfast --config /etc/holdfast.yaml wal-push neumann-1 %p"
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   near: { type: s3, bucket: backups, prefix: neumann/, region: us-east-1 }
   offsite: { type: s3, bucket: backups-offsite, prefix: neumann/, region: us-west-2 }
 

@@ -4,7 +4,7 @@
 
 temporal: { address: temporal.resonant.internal:7233, namespace: holdfast }
 
-repositories:
+repositories: # create each one once, which adds its id: holdfast repository init <name>
   primary: { type: s3, bucket: resonant-backups, region: us-east-1 }
   dr: { type: s3, bucket: resonant-backup-dr, region: us-west-2, storageClass: STANDARD_IA }
 

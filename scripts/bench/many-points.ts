@@ -7,6 +7,7 @@ import { dataPrefix, manifestKey, proofsPrefix, timedKey } from '../../src/catal
 import { createSigner, generateSigningKey } from '../../src/catalog/signing.ts'
 import { pointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, Proof } from '../../src/core/records.ts'
+import { initFolderRepository } from '../toolbox/repositories.ts'
 
 const SOURCES = 100
 const POINTS = 200
@@ -39,7 +40,7 @@ export async function makeManyPoints(dir: string): Promise<string> {
   const privateKeyFile = join(dir, 'signing.pem')
   await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
   const config = {
-    repositories: { hot: { type: 'folder', path: repository } },
+    repositories: { hot: await initFolderRepository(repository) },
     encryption: { recipients: [RECIPIENT] },
     signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
     sources: Object.fromEntries(

@@ -17,7 +17,7 @@ const worker = await startWorker(config, parseRoles(roles))
 const ready = resident('VmRSS')
 // The kernel forgets the most it has seen: what counts is the stream.
 writeFileSync('/proc/self/clear_refs', '5')
-const store = await openStore(repository)
+const store = await openStore('hot', repository)
 const sink = createSink({ store, prefix: `memory/${bytes}/`, attempt: 1, recipients: config.encryption.recipients })
 const from = performance.now()
 const artifact = await sink.store({

@@ -11,6 +11,7 @@ import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
 import { BUCKET } from './names.ts'
+import { initRepositories } from '../toolbox/repositories.ts'
 
 /** The worker's own program: this one is started with the same flags of Node. */
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
@@ -91,7 +92,7 @@ async function startPlace({ dir, cleanup, say }: Bench): Promise<string> {
   }
   const configFile = join(dir, 'holdfast.yaml')
   await writeFile(configFile, stringify(config))
-  return configFile
+  return initRepositories(configFile)
 }
 
 const name = (bytes: number) => (bytes >= 1e9 ? `${bytes / 1e9} GB` : `${Math.round(bytes / 1e6)} MB`)

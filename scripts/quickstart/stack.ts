@@ -20,6 +20,7 @@ import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
 import { type Configuration, configText } from './config-text.ts'
 import { DATABASE, STANZA, ZONE } from './names.ts'
+import { initRepositories } from '../toolbox/repositories.ts'
 
 export interface Stack {
   dir: string
@@ -180,7 +181,7 @@ async function writeConfig(dir: string, parts: ConfigParts, adjust: StackOptions
   await chmod(scratch, 0o755)
   const file = join(dir, 'holdfast.yaml')
   await writeFile(file, text)
-  return file
+  return initRepositories(file)
 }
 
 const PAIR_ROLES = 'control,data,host:east,host:west'

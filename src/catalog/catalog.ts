@@ -22,6 +22,8 @@ import { rebuildIndex, type Seen, type Survey, survey } from './survey.ts'
 import { type SweepOptions, type Swept, sweepOrphans } from './sweep.ts'
 
 export interface Catalog {
+  /** Throws REPOSITORY_MISMATCH unless this is the configured repository. For writers that decide from a listing what to do. */
+  checkRepositoryId(): Promise<void>
   /** An id of that moment that nobody uses, marked as taken until publish or discard; the same owner gets the same again. */
   reserveId(source: string, kind: PointKind, at: Date, owner?: string): Promise<string>
   /** Makes a point visible, last of all. Checks first that the store has its artifacts. The same run may repeat it. */
@@ -75,6 +77,7 @@ export function createCatalog(context: CatalogContext): Catalog {
   const hasManifest = async (source: string, id: string) => (await store.head(manifestKey(source, id))) !== undefined
   return {
     hasManifest,
+    checkRepositoryId: async () => store.checkId?.(),
     reserveId: (source, kind, at, owner) => reserveId(context, source, kind, at, owner),
     publishManifest: (manifest, options) => publishManifest(context, manifest, options),
     readManifest: (source, id) =>

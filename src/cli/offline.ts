@@ -45,7 +45,7 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
   const settings = pairsOf(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
   const verifier = createVerifier(keysOf(request.publicKeys))
   await readKeyFile('identity', identityFile)
-  const store = await openStore(parseRepository(repository))
+  const store = await openStore(repository, parseRepository(repository))
   try {
     const catalog = createCatalog({ store, verifier })
     const { manifest, warnings } = await choose(catalog, request)

@@ -20,11 +20,12 @@ export interface Opened {
 /** The exit code of `use`; where a signal stopped it, the one that a shell gives for that. Throws NOT_FOUND. */
 export async function withArchive(context: CommandContext, archive: string, use: (opened: Opened) => Promise<number>): Promise<number> {
   const config = await loadConfig(context.options.config)
-  const repository = config.repositories[archiveOf(config, archive).repository]
+  const { repository: name } = archiveOf(config, archive)
+  const repository = config.repositories[name]
   if (!repository) throw new HoldfastError('NOT_FOUND', `the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
   const stop = awaitStop()
   try {
-    const store = await openStore(repository)
+    const store = await openStore(name, repository)
     try {
       const verifier = createVerifier(config.signing.publicKeys)
       return await use({ reading: { archive, store, verifier }, store, config, signal: stop.signal })

@@ -56,6 +56,7 @@ export const ERRORS = {
   KEY_WRONG: entry(false, EXIT.refused, 'give the worker the age identity of one of the recipients that the manifest names'),
   SPACE_SHORT: entry(false, EXIT.failed, 'free space in the folder that the message names, or choose another folder'),
   REPOSITORY_FULL: entry(false, EXIT.refused, 'keep fewer recovery points, or raise the limit of the repository if its store has space'),
+  REPOSITORY_MISMATCH: entry(false, EXIT.refused, 'mount the disk of the repository, or correct its location; then run: holdfast doctor'),
   SOURCE_UNREACHABLE: entry(true, EXIT.unreachable, 'check that the server runs, and that the connection of the source is right'),
   SOURCE_LOCKED: entry(
     true,

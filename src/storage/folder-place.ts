@@ -24,12 +24,13 @@ export function createPlacer(root: string): Placer {
 
   const place: Placer['place'] = async (file, target, options) => {
     for (;;) {
+      // Throws if the repository was removed, before placeOnce would create its folder again.
+      await stat(file)
       try {
         return await placeOnce(root, file, target, options)
       } catch (error) {
         // A delete beside us took the empty folder away: make it again, unless it is the store that is gone.
         if (!hasCode(error, 'ENOENT')) throw error
-        await stat(file)
       }
     }
   }

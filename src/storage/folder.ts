@@ -18,7 +18,7 @@ export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`
   await stat(root).catch((error: unknown) => {
-    throw folderProblem(error, 'open', root, 'create the folder, or mount the disk that holds it')
+    throw folderProblem(error, 'open', root, 'mount the disk that holds it. To create a new repository: holdfast repository init <name>')
   })
   const placer = createPlacer(root)
   const uploads = createUploads(root, name, placer)

@@ -3,11 +3,22 @@ import type { RepositoryConfig } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { createFolderStore } from './folder.ts'
+import { guardWrites } from './repository-id.ts'
 import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
 import type { TryOptions } from './tries.ts'
 
-export async function openStore(config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
+/**
+ * Opens a repository. Reads always work; writes throw REPOSITORY_MISMATCH unless the store has the ID `config.id`.
+ *
+ * @param name - The name of the repository in the configuration, for error messages.
+ */
+export async function openStore(name: string, config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
+  return guardWrites(await openUnguardedStore(config, tries), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
+}
+
+/** Opens a repository without the check of its ID. Only for creating or reading that ID. */
+export async function openUnguardedStore(config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
   return createRetryingStore(await openBare(config), tries)
 }
 

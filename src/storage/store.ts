@@ -89,6 +89,11 @@ export interface Store extends Reader, Writer {
   readonly classes?: Classes
   /** For messages; holds no secret: `s3://bucket/prefix`, `folder:/path`, `memory`. */
   readonly name: string
+  /**
+   * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write does this check. Call it directly
+   * only if an operation could succeed without a write, because it found nothing to do in the wrong repository.
+   */
+  checkId?(): Promise<void>
   close(): void
 }
 

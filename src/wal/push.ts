@@ -37,6 +37,8 @@ const packed = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 /** Throws STORE_CONFLICT where other content is archived under the name, which stays as it is. */
 export async function pushWal(archive: WritingArchive, path: string, signal?: AbortSignal): Promise<Pushed> {
   const name = parseWalName(basename(path))
+  // A file that another repository already has must not count as archived.
+  await archive.store.checkId?.()
   const file = await openFile(path)
   try {
     const size = await sizeOf(file, path, name)

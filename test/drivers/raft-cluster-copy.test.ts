@@ -15,6 +15,7 @@ import { inActivity } from '../support/activity.ts'
 import { catalogOn, SIGNING, signer, verifier } from '../support/catalog.ts'
 import { nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
 import { fill, openClusterSource, put } from '../support/raft-cluster.ts'
+import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 
 it('is reached by the copy of a point and the copy of the log, and what came after the copying is refused', async () => {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-raft-copy-'))
@@ -24,7 +25,7 @@ it('is reached by the copy of a point and the copy of the log, and what came aft
   const source = await openClusterSource({ wal: { segment_bytes: 1000, archive_timeout: 1, archive_command: `cp %p ${shipped}/%f` } })
   try {
     const config = configSchema.parse({
-      repositories: { hot: { type: 'folder', path: join(dir, 'hot') }, dr: { type: 'folder', path: join(dir, 'dr') } },
+      repositories: { hot: await initFolderRepository(join(dir, 'hot')), dr: await initFolderRepository(join(dir, 'dr')) },
       encryption: { recipients: [identity.recipient], identityFile: identity.file, check: false },
       signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
       archives: { shop: { repository: 'hot' } },

@@ -20,6 +20,7 @@ import {
   signalled,
   writeArchiveConfig,
 } from '../support/wal-shipping.ts'
+import { REPOSITORY_ID_KEY } from '../../src/storage/repository-id.ts'
 
 const MIB = 1024 * 1024
 
@@ -265,7 +266,7 @@ it.each([
       code,
       stderr: expect.stringContaining('CANCELLED'),
     })
-    expect(await filesBelow(place.store)).toEqual([])
+    expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
 
     await answer(['--config', place.config, 'wal-push', ARCHIVE, big])
     const to = join(place.root, 'to')

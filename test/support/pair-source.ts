@@ -18,6 +18,7 @@ import { registerSearchAttributes } from '../../src/temporal/search-attributes.t
 import { openServices } from '../../workers/services.ts'
 import { parseRoles, type RunningWorker, startWorker } from '../../workers/worker.ts'
 import { makeIdentity } from './age.ts'
+import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
@@ -71,7 +72,6 @@ export async function createPairSource(): Promise<PairSource> {
       await mkdir(folder)
       await chmod(folder, 0o755)
     }
-    await mkdir(join(dir, 'hot'))
     const slowUntil = join(dir, 'go-on')
     const configFile = await writeConfig({ dir, pair, scratchDir, address: temporal.address, backrest, slowUntil })
     const config = await loadConfig(configFile)
@@ -158,7 +158,7 @@ async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil
     file,
     stringify({
       temporal: { address },
-      repositories: { hot: { type: 'folder', path: join(dir, 'hot') } },
+      repositories: { hot: await initFolderRepository(join(dir, 'hot')) },
       encryption: { recipients: [identity.recipient], identityFile: identity.file },
       signing: { keyId: 'test', privateKeyFile, publicKeys: { test: signing.publicKey } },
       sources: {

@@ -13,6 +13,7 @@ import { generateSigningKey } from '../../src/catalog/signing.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { makeIdentity } from './age.ts'
+import { initRepositories } from '../../scripts/toolbox/repositories.ts'
 
 export interface SourceStack {
   configFile: string
@@ -118,5 +119,5 @@ async function writeConfig({ dir, kept, address, samples, sets }: ConfigParts): 
     sets,
   }
   await writeFile(file, stringify(config))
-  return file
+  return initRepositories(file)
 }

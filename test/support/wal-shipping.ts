@@ -18,6 +18,7 @@ import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { makeIdentity } from './age.ts'
 import { SIGNING } from './catalog.ts'
+import { initRepositories } from '../../scripts/toolbox/repositories.ts'
 
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 export const ARCHIVE = 'shop'
@@ -41,6 +42,7 @@ export async function writeArchiveConfig(root: string, repository: object, more:
       archives: { [ARCHIVE]: { repository: 'hot' } },
     }),
   )
+  await initRepositories(config)
   await giveToPostgres(dir)
   return config
 }

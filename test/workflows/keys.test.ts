@@ -20,10 +20,12 @@ import { catalogOn, keysIn, SIGNING, stranger } from '../support/catalog.ts'
 import { catchStreams } from '../unit/cli/support.ts'
 import { endOf, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 
 let stage: Stage
 let keys: string
 let dir: string
+let hot: object
 let old: Identity
 let next: Identity
 let safe: Identity
@@ -43,7 +45,8 @@ afterAll(async () => {
 const opened: Omit<WiredServices, 'client'>[] = []
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-rotation-'))
-  for (const folder of ['repository', 'settings', 'plans']) await mkdir(join(dir, folder))
+  for (const folder of ['settings', 'plans']) await mkdir(join(dir, folder))
+  hot = await initFolderRepository(join(dir, 'repository'))
   await writeFile(join(dir, 'settings', 'a.conf'), 'a = 1\n')
   await writeFile(join(dir, 'plans', 'b.md'), 'first this, then that\n')
 })
@@ -66,7 +69,7 @@ function configOf({ recipients, breakGlass, identityFile }: Keys) {
   }
   const source = (root: string) => ({ driver: 'files', root: join(dir, root), repository: 'hot' })
   return {
-    repositories: { hot: { type: 'folder', path: join(dir, 'repository') } },
+    repositories: { hot },
     encryption: named,
     signing: { keyId: SIGNING.keyId, privateKeyFile: join(keys, 'signing.pem'), publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
     sources: { plans: source('plans'), settings: source('settings') },

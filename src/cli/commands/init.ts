@@ -38,6 +38,7 @@ async function init(context: CommandContext, { keys, connection }: Options): Pro
       ? []
       : [`Found no PostgreSQL server on this machine. To have the sources filled in, remove the new files and run ${EXAMPLE}`]),
     `Wrote ${done.config}`,
+    `The repository is ${done.repository}, with the ID ${done.repositoryId}`,
     `Wrote ${[done.identityFile, done.signingKeyFile, done.passwordFile].filter(Boolean).join(', ')}, which only you can read`,
     ...done.keepSafe,
     ...done.next,

@@ -11,10 +11,12 @@ import { outside, outsideLines } from '../doctor/bare.ts'
 import { AREAS, examine, report } from '../doctor/index.ts'
 import type { Action } from '../program.ts'
 import { addInit } from './init.ts'
+import { addRepositoryCommands } from './repository.ts'
 import { READ_ONLY } from './serve.ts'
 
 export function addSetupCommands(program: Command, action: Action): void {
   addInit(program, action)
+  addRepositoryCommands(program, action)
 
   program
     .command('doctor')

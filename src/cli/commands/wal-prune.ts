@@ -19,6 +19,7 @@ export function addWalPrune(program: Command, action: Action): void {
       action((context, archive: string, oldest: string, { dryRun }: { dryRun: boolean }) =>
         withArchive(context, archive, async ({ store, config, signal }) => {
           requireNoOwner(config, archive)
+          await store.checkId?.()
           const files = filesBefore((await heldIn({ archive, store })).held, oldest, archive)
           const locked = dryRun ? undefined : await removeWal({ archive, store }, files, () => signal.throwIfAborted())
           const gone = files.slice(0, locked === undefined ? undefined : files.findIndex(({ name }) => name === locked))

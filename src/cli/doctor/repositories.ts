@@ -16,7 +16,7 @@ export async function examineRepositories({ repositories }: Config, findings: Fi
       findings.say(!next, name, 'TLS', detail, next ?? '')
     }
     await findings.guard(name, 'reachable', async () => {
-      const store = await openStore(repository, TRIES)
+      const store = await openStore(name, repository, TRIES)
       try {
         await examineStore(name, store, findings)
       } finally {
@@ -30,6 +30,14 @@ async function examineStore(name: string, store: Store, findings: Findings): Pro
   // Where not even this works the probes would say the same many times over.
   for await (const _ of store.list('holdfast/v1/')) break
   findings.well(name, 'reachable', store.name)
+  await findings.guard(name, 'repository ID', async () => {
+    await store.checkId?.()
+    findings.well(name, 'repository ID', 'the repository has the configured ID')
+    await reportProbes(name, store, findings)
+  })
+}
+
+async function reportProbes(name: string, store: Store, findings: Findings): Promise<void> {
   for (const { name: probe, ok, detail, next } of await probeStore(store)) {
     findings.say(ok, name, probe.replace(/^store: /, ''), detail, next ?? 'check the repository')
   }

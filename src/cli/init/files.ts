@@ -10,9 +10,14 @@ import { run } from '../../process/run.ts'
 import type { FoundServer } from './look-at-server.ts'
 import { EXAMPLE_SOURCE, nameSources, quotedPassword, sourcesYaml } from './sources.ts'
 import { configTemplate } from './template.ts'
+import { repositorySchema } from '../../config/schema/repositories.ts'
+import { initRepository } from '../../storage/init-repository.ts'
 
 export interface Initialised {
   config: string
+  /** The folder of the repository. If it already had an ID, that ID is kept. */
+  repository: string
+  repositoryId: string
   identityFile: string
   signingKeyFile: string
   /** Where the connection has a password. */
@@ -58,13 +63,10 @@ export async function initialise(files: Files, server?: FoundServer): Promise<In
   const { privateKeyPem, publicKey } = generateSigningKey()
   const databases = nameSources(server?.databases ?? [])
   const keyId = `key-${new Date().getUTCFullYear()}`
-  const template = configTemplate({
-    ...{ folder: dirname(config), file: basename(config), recipient, identityFile, signingKeyFile, publicKey, keyId },
-    sources: server ? sourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
-  })
 
   await mkdir(dirname(config), { recursive: true })
-  await mkdir(join(dirname(config), 'repository'), { recursive: true, mode: 0o700 })
+  const repository = join(dirname(config), 'repository')
+  await mkdir(repository, { recursive: true, mode: 0o700 })
   await mkdir(keys, { recursive: true, mode: 0o700 })
   await writeNew(identityFile, identity, 0o600)
   await tryKeys([recipient], identityFile).catch(async (error: unknown) => {
@@ -74,9 +76,15 @@ export async function initialise(files: Files, server?: FoundServer): Promise<In
   await writeNew(signingKeyFile, privateKeyPem, 0o600)
   const password = server?.words['password']
   if (password !== undefined) await writeNew(passwordFile, quotedPassword(password), 0o600)
+  const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
+  const template = configTemplate({
+    ...{ folder: dirname(config), file: basename(config), recipient, identityFile, signingKeyFile, publicKey, keyId },
+    repositoryId,
+    sources: server ? sourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
+  })
   await writeNew(config, template, 0o644)
   return {
-    ...{ config, identityFile, signingKeyFile, recipient, publicKey },
+    ...{ config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey },
     ...(password !== undefined && { passwordFile }),
     sources: databases.map(({ source, name }) => ({ source, database: name })),
     keepSafe: [

@@ -5,6 +5,7 @@ export interface TemplateParts {
   /** Where the configuration lies, and its name there. */
   folder: string
   file: string
+  repositoryId: string
   recipient: string
   identityFile: string
   signingKeyFile: string
@@ -27,7 +28,8 @@ repositories:
   hot:                           # where recovery points live
     type: folder
     path: ${quoted(join(parts.folder, 'repository'))}
-#  hot:                          # the same on S3 or a compatible server
+    id: ${parts.repositoryId}   # writes are refused if the folder has another ID, or none
+#  hot:                          # the same on S3 or a compatible server; then run: holdfast repository init hot
 #    type: s3
 #    bucket: backups
 #    region: eu-central-1

@@ -13,8 +13,13 @@ const limit = z
   .refine(({ warn, cap }) => warn === undefined || cap === undefined || bytesOf(warn) < bytesOf(cap), 'warn must be less than cap')
   .optional()
 
+/** The form of a repository ID. */
+export const repositoryId = z.guid()
+const id = repositoryId.optional().describe('repository ID, which every write requires; holdfast repository init or attach sets it')
+
 const s3Repository = z.strictObject({
   type: z.literal('s3'),
+  id,
   bucket: z.string().describe('name of the bucket, which must exist'),
   region: z.string().default('us-east-1'),
   endpoint: z.url().optional().describe('address of the store, if it is not AWS'),
@@ -32,6 +37,7 @@ const s3Repository = z.strictObject({
 })
 const folderRepository = z.strictObject({
   type: z.literal('folder'),
+  id,
   path: z.string().describe('folder that all workers can reach'),
   limit,
   bandwidth: bandwidthSchema.optional(),
@@ -39,6 +45,7 @@ const folderRepository = z.strictObject({
 })
 const sshRepository = z.strictObject({
   type: z.literal('ssh'),
+  id,
   host: z.string().describe('Linux host with GNU coreutils and findutils; ssh must already know its key'),
   port: z.number().int().optional(),
   user: z.string().optional().describe('user on that host; by default as in ssh_config'),

@@ -20,6 +20,7 @@ import { type CrashResult, runWithCrash } from './harness.ts'
 import { attend } from './operator.ts'
 import type { CrashTime } from './plan.ts'
 import { markedProcesses } from './world/processes.ts'
+import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
 
 export interface CrashStage {
   stack: Stack
@@ -120,7 +121,7 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
     await writeFile(configFile, stringify(settings))
   }
   await reconfigure(() => {})
-  const config = await loadConfig(configFile)
+  const config = await loadConfig(await initRepositories(configFile))
   const services = openServices(config)
   cleanup.add(() => services.close())
   const worker = {

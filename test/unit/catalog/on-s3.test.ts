@@ -8,6 +8,8 @@ import { pointId } from '../../../src/core/ids.ts'
 import { openStore } from '../../../src/storage/open.ts'
 import { readAll, type Store } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, keysIn, proofOf } from '../../support/catalog.ts'
+import { repositorySchema } from '../../../src/config/schema/repositories.ts'
+import { initRepository } from '../../../src/storage/init-repository.ts'
 
 let server: S3Server
 let store: Store
@@ -16,7 +18,7 @@ beforeAll(async () => {
   await server.createBucket('backups')
   const secretFile = join(dirname(server.caFile ?? ''), 'secret')
   await writeFile(secretFile, `${server.secretAccessKey}\n`)
-  store = await openStore({
+  const config = repositorySchema.parse({
     type: 's3',
     bucket: 'backups',
     region: 'us-east-1',
@@ -27,6 +29,7 @@ beforeAll(async () => {
     accessKeyId: server.accessKeyId,
     secretAccessKey: `\${file:${secretFile}}`,
   })
+  store = await openStore('hot', { ...config, id: await initRepository(config) })
 })
 afterAll(async () => {
   store?.close()

@@ -11,6 +11,7 @@ import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB } from '../../support/archive.ts'
 import { SIGNING, stranger } from '../../support/catalog.ts'
 import { holdfast } from './support.ts'
+import { initFolderRepository } from '../../../scripts/toolbox/repositories.ts'
 
 let under: ArchiveUnderTest
 let config: string
@@ -41,7 +42,7 @@ const list = (...more: string[]) => holdfast('--config', config, 'wal-list', 'pa
 it('nothing at all, and nothing for too long, end with 3; what is new enough ends with 0', async () => {
   expect(await list('--within', '5m')).toMatchObject({ code: 3, stdout: expect.stringContaining('STALE nothing is archived') })
   expect((await list()).code).toBe(0)
-  const store = await openStore({ type: 'folder', path: folder })
+  const store = await openStore('near', await initFolderRepository(folder))
   for (const name of ['1-100.wal', '101-200.wal']) await pushWal(under.on(store, 'pages'), await under.file(name))
   store.close()
   expect(await list('--within', '5m')).toMatchObject({ code: 0, stdout: expect.not.stringContaining('STALE') })
@@ -56,7 +57,7 @@ it('nothing at all, and nothing for too long, end with 3; what is new enough end
 })
 
 it('what is missing between names that count is named and ends with 3; of others nobody says that none are', async () => {
-  const store = await openStore({ type: 'folder', path: folder })
+  const store = await openStore('near', await initFolderRepository(folder))
   for (const name of ['seg-001', 'seg-002', 'seg-004', 'notes', '000000010000000000000001.partial'])
     await pushWal(under.on(store, 'pages'), await under.file(name))
   store.close()
@@ -72,7 +73,7 @@ it('what is missing between names that count is named and ends with 3; of others
 })
 
 it('the source whose log it is says what its segments look like, where they follow upon nothing', async () => {
-  const store = await openStore({ type: 'folder', path: folder })
+  const store = await openStore('near', await initFolderRepository(folder))
   await pushWal(under.on(store, 'pages'), await under.file('301-400.wal'))
   await pushWal(under.on(store, 'pages'), await under.file('351-500.wal'))
   store.close()
@@ -97,7 +98,7 @@ describe('with --records', () => {
     return holdfast('--config', at, 'wal-list', 'shop', ...more)
   }
   beforeAll(async () => {
-    const store = await openStore({ type: 'folder', path: folder })
+    const store = await openStore('near', await initFolderRepository(folder))
     for (const name of [...LOG, HISTORY]) await pushWal(under.on(store, 'shop'), await under.file(name, name.length < 24 ? '' : undefined))
     store.close()
   })

@@ -1,26 +1,29 @@
 /** An archive that no source names is shortened by its owner, who says where the oldest base backup begins. */
-import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { segmentName } from '../../../src/core/wal.ts'
+import type { RepositoryConfig } from '../../../src/config/schema.ts'
 import { openStore } from '../../../src/storage/open.ts'
 import { heldIn } from '../../../src/wal/contents.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { SIGNING } from '../../support/catalog.ts'
 import { holdfast } from './support.ts'
+import { initFolderRepository } from '../../../scripts/toolbox/repositories.ts'
 
 let under: ArchiveUnderTest
 let dir: string
+let near: RepositoryConfig
 const at = (number: number) => segmentName({ timeline: 1, number })
 const LABEL = `${at(3)}.00000028.backup`
 beforeAll(async () => {
   under = await createArchive()
   dir = await mkdtemp(join(tmpdir(), 'holdfast-wal-prune-'))
-  await mkdir(join(dir, 'repository'))
+  near = await initFolderRepository(join(dir, 'repository'))
   await configure()
-  const store = await openStore({ type: 'folder', path: join(dir, 'repository') })
+  const store = await openStore('near', near)
   for (const name of [at(1), at(2), LABEL, at(3), at(4)]) await pushWal(under.on(store, 'pages'), await under.file(name))
   store.close()
 })
@@ -33,7 +36,7 @@ const configure = (more: object = {}) =>
   writeFile(
     join(dir, 'holdfast.yaml'),
     JSON.stringify({
-      repositories: { near: { type: 'folder', path: join(dir, 'repository') } },
+      repositories: { near },
       encryption: { recipients: [under.identity.recipient] },
       signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
       sources: {},
@@ -43,7 +46,7 @@ const configure = (more: object = {}) =>
   )
 const prune = (...more: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), 'wal-prune', 'pages', ...more)
 const names = async () => {
-  const store = await openStore({ type: 'folder', path: join(dir, 'repository') })
+  const store = await openStore('near', near)
   const { held } = await heldIn({ archive: 'pages', store })
   store.close()
   return held.map(({ name }) => name).sort()

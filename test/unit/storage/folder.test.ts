@@ -7,6 +7,7 @@ import { createFolderStore } from '../../../src/storage/folder.ts'
 import { openStore } from '../../../src/storage/open.ts'
 import { type ObjectInfo, readAll, type Store } from '../../../src/storage/store.ts'
 import { keysIn } from '../../support/catalog.ts'
+import { initFolderRepository } from '../../../scripts/toolbox/repositories.ts'
 
 let dir: string
 let store: Store
@@ -105,7 +106,7 @@ describe('a folder', () => {
   })
 
   it('is opened by its config', async () => {
-    const opened = await openStore({ type: 'folder', path: dir })
+    const opened = await openStore('hot', await initFolderRepository(dir))
     expect(opened.name).toBe(`folder:${dir}`)
     expect(await opened.put('x', body, { ifAbsent: true })).toBe('created')
     expect(await readAll(opened, 'x')).toEqual(body)

@@ -1,4 +1,5 @@
 /** The lane of what becomes of points once they are taken, and of what is taken over: one small store, a source for each use. */
+import { randomUUID } from 'node:crypto'
 import { appendFile, copyFile, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fillStore } from '../../../../scripts/sources/rocksdb.ts'
@@ -27,7 +28,7 @@ export async function openKeeping(stage: CrashStage): Promise<Scenario[]> {
   const lane = await stage.openLane('keeping', (settings) => {
     const source = { driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: findProgram('ldb') } }
     const retention = { keepLast: 1_000 }
-    settings['repositories'][COPIES] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET }
+    settings['repositories'][COPIES] = { ...(settings['repositories'] as Settings)['hot'], bucket: BUCKET, id: randomUUID() }
     settings['encryption'].identityFile = identityFile
     settings['sources'] = {
       // By calendar: a backup makes none, and the run has something to do.
