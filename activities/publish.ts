@@ -1,11 +1,11 @@
 /** From captured to published, or to nothing: what the store has is asked for, the manifest comes last. */
 import { parseKey } from '../src/catalog/keys.ts'
-import { readStaged } from '../src/catalog/staged.ts'
+import { readStaged, type Staged } from '../src/catalog/staged.ts'
 import { recipientsOf } from '../src/config/recipients.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { PointKind } from '../src/core/ids.ts'
-import { checkPlausible } from '../src/core/plausible.ts'
-import type { Artifact, Manifest, PointSummary } from '../src/core/records.ts'
+import type { Artifact, Manifest, PointSummary, Shrink } from '../src/core/records.ts'
+import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../src/core/shrink.ts'
 import { VERSION } from '../src/core/version.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 import { isGivenUp, requireCurrent } from './straggler.ts'
@@ -59,8 +59,8 @@ export function createPublishActivities(services: Services) {
       return { objects: artifacts.length, bytes: artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0) }
     },
 
-    /** Makes it a recovery point: the manifest, last, only where none stands. */
-    async publish(input: PublishInput): Promise<{ id: string }> {
+    /** Makes it a recovery point: the manifest, last, only where none stands. Also returns the source's unaccepted shrink, if any. */
+    async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
       const { source, id, attempt, digest, kind } = input
       const { store, catalog } = await open(source)
       const staged = await readStaged(store, { source, id, attempt, digest }).catch(async (error) => {
@@ -70,12 +70,16 @@ export function createPublishActivities(services: Services) {
       })
       if (!staged) {
         await catalog.settle(source, id)
-        return { id }
+        const shrink = findUnacceptedShrink(await catalog.listPoints(source))
+        return { id, ...(shrink && { shrink }) }
       }
-      const driver = sourceOf(config, source).driver
+      const { driver, shrinkThreshold } = sourceOf(config, source)
       const storedBytes = staged.storedBytes ?? staged.artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
       const points = await catalog.listPoints(source)
-      checkPlausible({ source, id, kind, driver, sizeBytes: staged.sizeBytes, accepted: input.description !== undefined }, points)
+      const counts = countItems(staged)
+      // An imported backup says nothing about the current size of the source.
+      const threshold = staged.adopted ? undefined : parseShrinkThreshold(shrinkThreshold)
+      const guard = checkShrink({ id, kind, driver, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts }, points, threshold)
       const parents = [...parentsOf(source, staged.reference?.needs ?? [], points), ...ownersOf(id, staged.artifacts)]
       const manifest: Manifest = {
         format: 'holdfast/v1',
@@ -93,6 +97,8 @@ export function createPublishActivities(services: Services) {
         sizeBytes: staged.sizeBytes,
         storedBytes,
         fileCount: staged.fileCount,
+        counts,
+        ...guard,
         artifacts: staged.artifacts,
         ...(staged.reference && { reference: staged.reference }),
         consistency: staged.consistency,
@@ -109,7 +115,7 @@ export function createPublishActivities(services: Services) {
       await catalog.publishManifest(manifest, { stillWanted: () => requireCurrent(), givenUp: () => isGivenUp() })
       await catalog.settle(source, id)
       await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - FORGOTTEN_MS), inUse: [id] })
-      return { id }
+      return { id, ...(guard.shrink && { shrink: guard.shrink }) }
     },
 
     /** Undoes an unpublished point: its objects and its uploads. A published one is left alone. */
@@ -118,6 +124,14 @@ export function createPublishActivities(services: Services) {
       await catalog.discard(source, id)
     },
   }
+}
+
+/** Returns the driver's counts, and the total number of rows if it recorded the contents of tables. */
+function countItems({ counts, content }: Staged): Record<string, number> {
+  const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
+  return Object.fromEntries(
+    Object.entries({ rows, ...counts }).flatMap(([unit, n]) => (n !== undefined && Number.isFinite(n) ? [[unit, n]] : [])),
+  )
 }
 
 /** Points whose objects are among its artifacts. */

@@ -1,19 +1,24 @@
 /** What may go, and its going: the engine's own files first asked for, the manifest always first to disappear. */
+import { hasManualHold } from '../src/catalog/summary.ts'
 import { copiedLogs, keptLogs } from '../src/config/logs.ts'
 import { retentionRules } from '../src/config/retention-rules.ts'
 import type { Config, SourceConfig } from '../src/config/schema.ts'
 import type { RetentionReport } from '../src/contract/results.ts'
 import { standingFailures } from '../src/core/proofs.ts'
-import type { Hold } from '../src/core/records.ts'
+import type { Hold, PointSummary } from '../src/core/records.ts'
 import { planRetention } from '../src/core/retention.ts'
 import { HoldfastError } from '../src/core/errors.ts'
+import { acceptShrinkCommand, findShrinkHold, findUnacceptedShrink, parseShrinkThreshold } from '../src/core/shrink.ts'
 import { planTransitions } from '../src/core/transitions.ts'
+import { acceptShrink } from './accept-shrink.ts'
 import { createArchiveExpiry, knownOf, windowOf } from './archive-expiry.ts'
 import { withProgress } from './context.ts'
 import { createHostSnapshots } from './host-snapshots.ts'
 import { createLogExpiry } from './log-expiry.ts'
 import { createMoves, transitionsOf } from './moves.ts'
 import { type RepositoryDriver, repositoryOf, type Services, sourceOf } from './services.ts'
+
+type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
 export function createRetentionActivities(services: Services) {
   const { config } = services
@@ -46,6 +51,7 @@ export function createRetentionActivities(services: Services) {
             next: `delete ${children.join(', ')} first`,
           },
         )
+      refuseIfShrinkHold('delete', source, id, points)
       if (point.held)
         throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${id}: it is on hold`, {
           object: id,
@@ -71,11 +77,17 @@ export function createRetentionActivities(services: Services) {
         const catalog = await catalogOf(source, repository)
         const driver = await services.repositoryDriver(source, context.host)
         const report = await withoutBases(services, planned, driver)
+        // A backup may have detected a shrink since the plan was made.
+        const shrinkHold = findShrinkHold(await catalog.listPoints(source))
         const locked: string[] = []
         const held: string[] = []
         const needed: { id: string; by: string[] }[] = []
         for (const [index, { id, label }] of report.delete.entries()) {
           context.onProgress({ phase: `delete ${id}`, parts: index })
+          if (id === shrinkHold?.id) {
+            held.push(id)
+            continue
+          }
           // Asked before the manifest goes: what the engine then refused to remove would be nobody's.
           const by = label === undefined ? [] : ((await driver.dependentsOf?.(label)) ?? [])
           if (by.length > 0) {
@@ -96,12 +108,28 @@ export function createRetentionActivities(services: Services) {
     },
 
     /** Its time is of the run: a second try finds the note of the first, and one that comes late stands before what was said since. */
-    async holdPoint({ repository, ...said }: Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string }) {
-      const catalog = await catalogOf(said.source, repository)
-      await catalog.readManifest(said.source, said.id)
+    async holdPoint({ repository, acceptShrink: isAcceptance, ...said }: HoldRequest): Promise<void> {
+      const { source, id } = said
+      const catalog = await catalogOf(source, repository)
+      if (isAcceptance) return acceptShrink(catalog, said)
+      await catalog.readManifest(source, id)
+      if (!said.held) {
+        const holds = await catalog.holdsOf(source, id)
+        const isRetry = holds.some(({ at }) => at === said.at)
+        if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
+      }
       await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...said })
     },
   }
+}
+
+function refuseIfShrinkHold(action: string, source: string, id: string, points: readonly PointSummary[]): void {
+  const shrink = findUnacceptedShrink(points)
+  if (!shrink || findShrinkHold(points)?.id !== id) return
+  throw new HoldfastError('POINT_PROTECTED', `Cannot ${action} ${id}: it is held because ${source} shrank, and nobody has accepted that`, {
+    object: id,
+    next: acceptShrinkCommand(source, shrink),
+  })
 }
 
 /** Where replay to a moment begins depends on timelines and holes in the log, which only its archive knows. */
@@ -125,7 +153,8 @@ async function planOf(services: Services, source: string, repository: string | u
   const failed = standingFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()
-  const plan = planRetention(points, retentionRules(configured, place), now, { healthy })
+  const keepDeclineReference = place === configured.repository && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
+  const plan = planRetention(points, { ...retentionRules(configured, place), keepDeclineReference }, now, { healthy })
   const kept = points.filter(({ id }) => plan.keep.some((one) => one.id === id))
   const { move, stay } = planTransitions(kept, transitionsOf(config, place), now, { healthy })
   const label = new Map(points.map((point) => [point.id, point.label]))

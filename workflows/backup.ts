@@ -3,13 +3,15 @@ import { CancellationScope, isCancellation, proxyActivities, workflowInfo } from
 import type { BackupActivities } from '../activities/backup.ts'
 import type { BackupInput } from '../src/contract/inputs.ts'
 import type { Ended } from '../src/contract/messages.ts'
-import type { BackupResult } from '../src/contract/results.ts'
+import type { BackupResult, Pruned } from '../src/contract/results.ts'
 import type { Work } from '../src/contract/vocabulary.ts'
 import type { PointKind } from '../src/core/ids.ts'
+import { shrinkWarning } from '../src/core/shrink.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { compensation, control, dataOn, undoOn } from './lib/options.ts'
+import { listPruned } from './lib/pruned.ts'
 import { recorded } from './lib/record.ts'
 import { createSaga } from './lib/saga.ts'
 import { createView, type View } from './lib/view.ts'
@@ -92,12 +94,13 @@ async function take(
       (c) => `${c.objects} objects`,
     )
     const { workflowId, runId } = workflowInfo()
-    await step('publish', () =>
+    const { shrink } = await step('publish', () =>
       light.publish.executeWithOptions({ summary: id }, [
         { ...input, id, attempt: captured.attempt, digest: captured.digest, workflowId, runId },
       ]),
     )
     const warnings = [...(crowded === undefined ? [] : [crowded]), ...captured.warnings]
+    if (shrink && kind !== 'pre_restore') warnings.push(shrinkWarning(source, shrink))
     if (staged) {
       try {
         await step('removeSnapshot', () => heavy.removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]))
@@ -136,7 +139,7 @@ async function follow(
   view.phase('retention')
   await CancellationScope.nonCancellable(async () => {
     try {
-      await runChild('retention', 'retention', { source: input.source })
+      addPruned(result, listPruned(await runChild('retention', 'retention', { source: input.source })))
     } catch (error) {
       const { code, message } = rootFailure(error)
       if (code === 'BUSY') view.step('retention', 'skipped', `postponed to the next run: ${message}`)
@@ -145,12 +148,20 @@ async function follow(
   })
 }
 
+function addPruned(result: BackupResult, pruned: Pruned[]): void {
+  if (pruned.length > 0) result.pruned = [...(result.pruned ?? []), ...pruned]
+}
+
 /** One that failed is made by the next run that copies. */
 async function copyTo({ source, to }: { source: string; to: string }, view: View, result: BackupResult): Promise<void> {
   view.phase('copies')
   try {
     const { copies, warnings } = await runChild('copyPoints', `copies/${to}`, { source, to })
     if (copies.some(({ copied }) => copied.includes(result.id))) result.copies = [...(result.copies ?? []), to]
+    addPruned(
+      result,
+      copies.flatMap(({ pruned = [] }) => pruned),
+    )
     result.warnings.push(...warnings.map((warning) => `copy to ${warning}`))
   } catch (error) {
     if (isCancellation(error)) throw error

@@ -9,6 +9,7 @@ import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { control, dataOn } from './lib/options.ts'
+import { listPruned } from './lib/pruned.ts'
 import { recorded } from './lib/record.ts'
 import { type ArchivedPoint, awaitReadable } from './lib/thaw.ts'
 import { createView, type View } from './lib/view.ts'
@@ -122,7 +123,7 @@ async function bring(way: Way, view: View, report: CopyReport): Promise<Frozen[]
   for (const problem of problems) warn(problem)
   for (const id of [...copied, ...unproved]) if (await prove(way, id, warn)) made.proved += 1
   if (left > 0) warn(`${left} more follow in the next run. To copy them now: holdfast copy ${source} --to ${to}`)
-  await prune(way, warn)
+  await prune(way, made, warn)
   await heavy.sweepCopies.executeWithOptions({ summary: to }, [place])
   view.step(to, 'done', `${made.copied.length} copied, ${made.proved} checked there`)
   return frozen
@@ -164,9 +165,10 @@ async function prove({ source, target: { to, verify } }: Way, id: string, warn: 
 }
 
 /** By the rules of there, which asks for the lock of the points: somebody may be restoring from a copy. */
-async function prune({ source, target: { to } }: Way, warn: (what: string) => void): Promise<void> {
+async function prune({ source, target: { to } }: Way, made: CopiesMade, warn: (what: string) => void): Promise<void> {
   try {
-    await runChild('retention', `${to}/retention`, { source, repository: to })
+    const pruned = listPruned(await runChild('retention', `${to}/retention`, { source, repository: to }))
+    if (pruned.length > 0) made.pruned = [...(made.pruned ?? []), ...pruned]
   } catch (error) {
     if (isCancellation(error)) throw error
     const { code, message } = rootFailure(error)

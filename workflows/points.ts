@@ -51,12 +51,22 @@ export async function deleteRecoveryPoint(given: DeleteInput): Promise<Retention
 const leftOutcome = ({ locked, held, needed }: RetentionReport) => (locked.length + held.length > 0 || needed ? 'degraded' : 'success')
 
 export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<'holdRecoveryPoint'>> {
-  const { source, recoveryPoint, repository, held, actor, reason } = parseInput('holdRecoveryPoint', given)
+  const { source, recoveryPoint, repository, acceptShrink, actor, reason, ...input } = parseInput('holdRecoveryPoint', given)
+  const held = input.held && !acceptShrink
   const place = repository === undefined ? {} : { repository }
   const view = createView({ source, kind: 'hold' })
   return reporting(view, async () => {
     await withLocks([`points/${source}`], { work: 'verify', wait: true, what: `hold ${recoveryPoint}`, view }, () =>
-      light.holdPoint({ source, id: recoveryPoint, ...place, held, actor, reason, at: new Date(Date.now()).toISOString() }),
+      light.holdPoint({
+        source,
+        id: recoveryPoint,
+        ...place,
+        held,
+        ...(acceptShrink && { acceptShrink }),
+        actor,
+        reason,
+        at: new Date(Date.now()).toISOString(),
+      }),
     )
     view.outcome('success')
     return { source, recoveryPoint, held }

@@ -8,6 +8,7 @@ import { manifestKey, type PointKey, parseKey, pointPrefix } from './keys.ts'
 import { refuseNeeded } from './needed.ts'
 import { holdsOf } from './notes.ts'
 import type { CatalogContext } from './records.ts'
+import { hasManualHold } from './summary.ts'
 
 export interface Removed {
   deleted: string[]
@@ -31,7 +32,7 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
       next: `holdfast list ${source}`,
     })
   }
-  if (published && (await holdsOf(context, source, id)).at(-1)?.held) {
+  if (published && hasManualHold(await holdsOf(context, source, id))) {
     throw new HoldfastError('POINT_PROTECTED', `Cannot delete ${source} ${id}: it is on hold`, {
       object: id,
       next: `holdfast hold ${source} ${id} --release --reason "…"`,

@@ -2,6 +2,9 @@
 import { clears, depthOf, type Verdict } from '../core/proofs.ts'
 import type { Hold, Manifest, PointSummary, Proof } from '../core/records.ts'
 
+/** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
+export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
+
 /** Proofs and holds oldest first. */
 export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): PointSummary {
   const {
@@ -21,6 +24,8 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
     reference,
   } = manifest
   const proof = verdict(proofs)
+  const { counts, shrink } = manifest
+  const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
   return {
     source,
     id,
@@ -36,7 +41,10 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
     ...(description === undefined ? {} : { description }),
     ...(schemaVersion === undefined ? {} : { schemaVersion }),
     ...(reference === undefined ? {} : { label: reference.label }),
-    held: holds.at(-1)?.held ?? false,
+    ...(counts && { counts }),
+    ...(shrink && { shrink }),
+    ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }),
+    held: hasManualHold(holds),
     ...(proof === undefined ? {} : { proof }),
     good: proof?.ok === true && (proof.depth === 'restore' || proof.depth === 'full'),
     signers: [...new Set([manifest, ...proofs, ...holds].flatMap(({ signature }) => signature?.keyId ?? []))].sort(),

@@ -1,6 +1,7 @@
 /** Which recovery points there are. One listing says what stands in the store; the index spares reading what it covers. */
 import { HoldfastError, isUnsound } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
+import { findShrinkHold } from '../core/shrink.ts'
 import type { ObjectInfo, Reader } from '../storage/store.ts'
 import { digestOf } from './canonical.ts'
 import { mapConcurrently } from './concurrent.ts'
@@ -169,7 +170,13 @@ async function tryWrite(context: CatalogContext, number: number, entries: IndexE
 }
 
 function sorted(entries: IndexEntry[]): PointSummary[] {
-  return entries.map(({ summary }) => summary).sort((a, b) => (nameOf(a) < nameOf(b) ? -1 : 1))
+  return markShrinkHolds(entries.map(({ summary }) => summary)).sort((a, b) => (nameOf(a) < nameOf(b) ? -1 : 1))
+}
+
+/** The hold of the shrink guard depends on other recovery points, so it is not stored in the index. */
+function markShrinkHolds(points: PointSummary[]): PointSummary[] {
+  const held = new Set([...Map.groupBy(points, ({ source }) => source).values()].map(findShrinkHold))
+  return points.map((point) => (held.has(point) ? { ...point, held: true } : point))
 }
 
 function inClasses(point: PointSummary, classes: ReadonlySet<string> = new Set()): PointSummary {

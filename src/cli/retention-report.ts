@@ -1,7 +1,7 @@
 /** What retention kept and took away, in lines. */
-import type { RetentionReport } from '../contract/results.ts'
+import type { Pruned, RetentionReport } from '../contract/results.ts'
 import type { LogPlan } from '../core/log-expiry.ts'
-import { bytes } from '../core/readable.ts'
+import { bytes, plural } from '../core/readable.ts'
 
 export function retentionLines(report: RetentionReport, dryRun: boolean): string[] {
   return [
@@ -23,6 +23,15 @@ export function retentionLines(report: RetentionReport, dryRun: boolean): string
     ...(report.archive ? [archiveLine(report.archive, dryRun)] : []),
     ...(report.logs ?? []).map((log) => logLine(log, dryRun)),
   ]
+}
+
+/** Returns one line per deleted recovery point, and one for deleted WAL or log segments. */
+export function prunedLines(pruned: readonly Pruned[] = []): string[] {
+  return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
+    const place = repository === undefined ? '' : ` in ${repository}`
+    const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${place}: ${reason}`)
+    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'log segment')}${place}`] : lines
+  })
 }
 
 function movedLines({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {

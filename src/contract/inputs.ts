@@ -183,6 +183,7 @@ export const holdInput = z.strictObject({
   recoveryPoint: pointRef,
   repository,
   held: z.boolean().default(true),
+  acceptShrink: z.boolean().default(false).describe('accept the shrink that holds this recovery point; held is ignored'),
   actor: person,
   reason,
 })

@@ -22,6 +22,17 @@ export interface BackupResult {
   proof?: { ok: boolean; depth: string }
   /** Repositories that have a copy of it now. */
   copies?: string[]
+  /** Data that retention deleted after this backup, one entry per repository. Absent if nothing was deleted. */
+  pruned?: Pruned[]
+}
+
+/** Data that one retention run deleted. */
+export interface Pruned {
+  /** Absent for the source's own repository. */
+  repository?: string
+  recoveryPoints: { id: string; reason: string }[]
+  /** Number of WAL or log segments. */
+  segments: number
 }
 
 export interface BackupSetResult {
@@ -177,6 +188,8 @@ export interface DiscardResult {
 }
 
 export interface CopiesMade {
+  /** Data that retention deleted in that repository afterwards. */
+  pruned?: Pruned[]
   to: string
   copied: string[]
   /** Of the bytes that were sent. */

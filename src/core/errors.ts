@@ -65,11 +65,6 @@ export const ERRORS = {
   ),
   SOURCE_UNFIT: entry(false, EXIT.failed, 'change on the source what the message names, then start the run again'),
   VERSION_UNFIT: entry(false, EXIT.failed, 'install client programs of the same version as the server, or newer'),
-  BACKUP_IMPLAUSIBLE: entry(
-    false,
-    EXIT.integrity,
-    'compare it with the previous recovery point; if the size is right, back up again with --description and the reason',
-  ),
   VERIFY_FAILED: entry(false, EXIT.integrity, 'read which checks failed (holdfast show), then take a new backup'),
   ARCHIVE_UNHEALTHY: entry(false, EXIT.failed, 'repair archive_command, then run: holdfast doctor'),
   TARGET_OUT_OF_RANGE: entry(false, EXIT.refused, 'choose a moment inside the recoverable window: holdfast status --window'),

@@ -84,6 +84,20 @@ export const referenceSchema = z.looseObject({
 })
 export type Reference = z.infer<typeof referenceSchema>
 
+/** A loss of data that the shrink guard detected. */
+export const shrinkSchema = z.object({
+  /** The first recovery point that showed the loss, and its `createdAt`. */
+  id: z.string(),
+  at: when,
+  /** The earlier recovery point that is held. */
+  heldId: z.string(),
+  /** `bytes`, or a name in `counts`. `before` is its value in `heldId`, and `after` its value in `id`. */
+  measure: z.string(),
+  before: z.number(),
+  after: z.number(),
+})
+export type Shrink = z.infer<typeof shrinkSchema>
+
 export const manifestSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('manifest'),
@@ -101,6 +115,12 @@ export const manifestSchema = z.looseObject({
   sizeBytes: bytes,
   storedBytes: bytes,
   fileCount: z.number().int(),
+  /** Number of items in the whole source by unit, such as `{ rows: 1200 }`. */
+  counts: z.record(z.string(), z.number()).optional(),
+  /** The shrink that was unaccepted when this manifest was published. */
+  shrink: shrinkSchema.optional(),
+  /** `createdAt` of the newest recovery point whose size a person had accepted by then. */
+  shrinkAcceptedUpTo: when.optional(),
   artifacts: z.array(artifactSchema),
   reference: referenceSchema.optional(),
   consistency: z.looseObject({
@@ -158,6 +178,8 @@ export const holdSchema = z.looseObject({
   id: z.string(),
   /** False releases the holds before it. */
   held: z.boolean(),
+  /** If set, the record accepts the shrink that held the recovery point with this id, and `held` is ignored. */
+  acceptsShrink: z.string().optional(),
   actor: z.string(),
   reason: z.string(),
   at: when,
@@ -210,12 +232,18 @@ export interface PointSummary {
   sizeBytes: number
   storedBytes: number
   fileCount: number
+  counts?: Record<string, number>
+  /** From the manifest; it may have been accepted since. Use `findUnacceptedShrink`. */
+  shrink?: Shrink
+  /** From the manifest, or the own `createdAt` if an acceptance is stored with this recovery point. */
+  shrinkAcceptedUpTo?: string
   tags: string[]
   description?: string
   schemaVersion?: string | number
   parents: string[]
   /** pgBackRest label, where there is one. */
   label?: string
+  /** On hold, by a person or by the shrink guard. */
   held: boolean
   /** Classes that its own artifacts are in, where one is not the usual one. Never in the index: they change under it. */
   storageClasses?: string[]

@@ -3,6 +3,7 @@ import { seconds } from './duration.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst, objectionTo } from './points.ts'
 import type { PointSummary } from './records.ts'
+import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
 /** How many points of each rule, and how young. A rule that is absent asks for nothing. */
 export interface KeepRules {
@@ -22,6 +23,8 @@ export interface RetentionRules extends KeepRules {
   kinds?: Partial<Record<PointKind, KeepRules>> | undefined
   /** Every moment of this span before now can be recovered to, like `7d`: that needs the newest point that is older, or the oldest. */
   pitrWindow?: string | undefined
+  /** If true, keeps the recovery point that the shrink guard needs to detect a gradual loss. */
+  keepDeclineReference?: boolean | undefined
 }
 
 export interface RetentionPlan {
@@ -60,9 +63,8 @@ interface Rule {
 }
 
 /**
- * Keeps what a rule asks for, the last good point of each source, what is held, and what any of these need. A point
- * whose restore was proved is counted among the proved only: unproved ones never push it out. While a source is not
- * `healthy`, nothing of it goes.
+ * Keeps what a rule asks for, the last good point of each source, what is held, and what any of these need. Each rule is
+ * applied to all recovery points, and again to the verified ones alone. While a source is not `healthy`, nothing of it goes.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -91,7 +93,10 @@ function keptOf(points: PointSummary[], rules: RetentionRules, now: Date): Kept 
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   keep(regular[0], 'newest')
   keep(regular.find((point) => point.good) ?? points.find((point) => point.good), 'last one that is known to be good')
-  for (const point of points) if (point.held) keep(point, 'held')
+  const shrinkHold = findShrinkHold(points)
+  keep(shrinkHold, 'held until the shrink of the source is accepted')
+  for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
+  if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest of the last day, and the source is smaller now')
   if (rules.pitrWindow)
     for (const point of basesOf(points, rules.pitrWindow, now))
       keep(point, `recovery to any moment of the last ${rules.pitrWindow} needs it`)
@@ -148,13 +153,9 @@ function countsOf({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yearly = 0
   ]
 }
 
-/**
- * The sets that each rule counts: the proved ones by themselves, and what has not failed, so that a month of backups
- * between two proofs does not go at the second. Where every proof failed, all: one of them is still the best there is.
- */
+/** A recovery point that failed one check may still be the only copy of some data, so it counts like any other. */
 function countedOf(points: PointSummary[]): PointSummary[][] {
-  const standing = points.filter(({ proof }) => proof?.ok !== false)
-  return [points.filter(({ good }) => good), standing.length > 0 ? standing : points]
+  return [points, points.filter(({ good }) => good)]
 }
 
 /** The newest point of each of the newest `count` buckets. */

@@ -84,6 +84,12 @@ export interface Captured {
   consistency: Manifest['consistency']
   content?: Content
   inventory?: Inventory
+  /**
+   * Number of items in the whole source by plural unit, such as `{ keys: 1200 }`, for the shrink guard. Omit a unit that could not
+   * be counted. Rows are taken from `content`.
+   */
+  counts?: Record<string, number>
+  /** Size of the whole source, also for an incremental or deduplicated backup. */
   sizeBytes: number
   /** Where it is not the sum of the artifacts: what an engine of its own stored. */
   storedBytes?: number

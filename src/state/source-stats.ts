@@ -4,6 +4,7 @@ import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 import { bytes } from '../core/readable.ts'
+import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
 
 /** Its fields have the names under which backup systems that people know publish them. */
 export interface SourceStats {
@@ -41,7 +42,7 @@ export function statsOf(points: readonly PointSummary[], thresholds: Thresholds 
     verified_count,
     unverified_count: points.length - verified_count,
   }
-  return { ...stats, alerts: [...alertsOf(stats, thresholds, now), ...sizeAlerts(points)] }
+  return { ...stats, alerts: [...alertsOf(stats, thresholds, now), ...shrinkAlerts(points), ...growthAlerts(points)] }
 }
 
 const CHANGED = 0.5
@@ -50,14 +51,19 @@ const SMALL_BYTES = 1_000_000
 /** Increments are as large as what was written; the others have no rhythm. */
 const UNEVEN: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
 
+function shrinkAlerts(points: readonly PointSummary[]): string[] {
+  const shrink = findUnacceptedShrink(points)
+  return shrink && points[0] ? [shrinkWarning(points[0].source, shrink)] : []
+}
+
 /** The newest point of each kind against the one before it. */
-function sizeAlerts(points: readonly PointSummary[]): string[] {
+function growthAlerts(points: readonly PointSummary[]): string[] {
   const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !UNEVEN.includes(kind)))
   return [...kinds].flatMap((kind) => {
     const [newest, ...older] = points.filter((point) => point.kind === kind).sort(newestFirst)
     const before = older.find(({ id }) => id !== newest?.id)
     if (!newest || !before || before.sizeBytes < SMALL_BYTES) return []
-    if (Math.abs(newest.sizeBytes - before.sizeBytes) <= before.sizeBytes * CHANGED) return []
+    if (newest.sizeBytes - before.sizeBytes <= before.sizeBytes * CHANGED) return []
     return [
       `Backup size changed more than ${CHANGED * 100}%: ${newest.id} has ${bytes(newest.sizeBytes)}, ${before.id} had ${bytes(before.sizeBytes)}`,
     ]

@@ -3,7 +3,8 @@ import { seconds } from '../core/duration.ts'
 import type { Windows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
 import { standingFailures } from '../core/proofs.ts'
-import type { PointSummary } from '../core/records.ts'
+import type { PointSummary, Shrink } from '../core/records.ts'
+import { findUnacceptedShrink } from '../core/shrink.ts'
 import type { Standing } from './objectives.ts'
 
 export interface SourceStatus extends Standing {
@@ -14,6 +15,8 @@ export interface SourceStatus extends Standing {
   newestGood?: string
   /** Points whose proof failed, and no later one has cleared it. */
   failed?: string[]
+  /** A loss of data that nobody has accepted yet. */
+  shrink?: Shrink
   /** Absent where the source states no freshness. */
   fresh?: boolean
   window?: Windows
@@ -25,6 +28,7 @@ export function statusOf(source: string, all: readonly PointSummary[], freshness
   const newest = points[0]
   const good = points.find((point) => point.good)
   const failed = standingFailures(points).map(({ id }) => id)
+  const shrink = findUnacceptedShrink(points)
   const age = newest && (now - Date.parse(newest.createdAt)) / 1000
   return {
     source,
@@ -33,6 +37,7 @@ export function statusOf(source: string, all: readonly PointSummary[], freshness
     ...(age !== undefined && { ageHours: age / 3600 }),
     ...(good && { newestGood: good.id }),
     ...(failed.length > 0 && { failed }),
+    ...(shrink && { shrink }),
     ...(freshness !== undefined && { fresh: age !== undefined && age <= seconds(freshness) }),
   }
 }

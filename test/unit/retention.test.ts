@@ -83,9 +83,9 @@ describe('retention keeps', () => {
     expect(kept).toEqual([...ids(points.slice(0, 3)), ...ids(good.slice(0, 3))])
   })
 
-  it('as many standing points as the rule says, beside newer ones whose proof failed; of these only the newest of all', () => {
+  it('the newest recovery points, whatever their verification said', () => {
     const points = [...[0, 1, 2].map((days) => point(days, failed)), ...[3, 4, 5].map((days) => point(days))]
-    expect(plan(points, { keepLast: 2 }).keep.map(({ id }) => id)).toEqual(ids([points[0], points[3], points[4]] as PointSummary[]))
+    expect(plan(points, { keepLast: 2 }).keep.map(({ id }) => id)).toEqual(ids(points.slice(0, 2)))
   })
 
   it('what a kept point needs, to the first of the chain', () => {

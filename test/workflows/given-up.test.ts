@@ -1,6 +1,7 @@
 /** A backup that fails after the engine is done leaves nothing there, and no point goes whose backup the engine still needs. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { BackupResult, RetentionReport } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
@@ -15,15 +16,20 @@ afterAll(async () => source?.destroy())
 const engine = () => createPgbackrest({ configFile: source.configFile, stanza: 'shop', osUser: OS_USER })
 const labels = async () => (await engine().info()).backups.map(({ label }) => label)
 const points = async () => (await source.services.catalog('hot')).listPoints('shop')
-const backup = (kind: string, description?: string) => source.run<BackupResult>('backup', { source: 'shop', kind, description })
+const backup = (kind: string) => source.run<BackupResult>('backup', { source: 'shop', kind })
 
-test('one that is implausible is no point, and the engine keeps nothing of it', async () => {
+test('a backup that cannot be published is no recovery point, and the engine keeps nothing of it', async () => {
   await source.served(ALL_ROLES, async () => {
-    await source.pair.primary.query(`create table large as select n, repeat(md5(n::text), 30) from generate_series(1, 400000) n`)
     await backup('full')
     const before = await labels()
-    await source.pair.primary.query('drop table large; checkpoint')
-    expect(await endOf(backup('full'))).toMatchObject({ code: 'BACKUP_IMPLAUSIBLE' })
+    // Publishing is the first step that reads this setting, and it runs after pgBackRest has finished.
+    const shop = source.config.sources['shop']
+    const refuse = () => {
+      throw new HoldfastError('INTEGRITY', 'cannot publish')
+    }
+    Object.defineProperty(shop, 'shrinkThreshold', { get: refuse, enumerable: false })
+    const end = await endOf(backup('full')).finally(() => Object.defineProperty(shop, 'shrinkThreshold', { value: '50%', enumerable: true }))
+    expect(end).toMatchObject({ code: 'INTEGRITY' })
     expect(await labels()).toEqual(before)
     expect((await points()).map(({ label }) => label)).toEqual(before)
   })
@@ -31,7 +37,7 @@ test('one that is implausible is no point, and the engine keeps nothing of it', 
 
 test('a point stays whole while a backup that is of no point needs it, and the run says which', async () => {
   await source.served(ALL_ROLES, async () => {
-    const { id } = await backup('full', 'smaller by the large table')
+    const { id } = await backup('full')
     const point = (await points()).find((one) => one.id === id)
     const stranger = await engine().backup('incremental', {
       pointId: 'stranger',

@@ -8,7 +8,7 @@ import { bytes } from '../../core/readable.ts'
 import { quoted } from '../../core/shell.ts'
 import type { Action } from '../program.ts'
 import { RenamedOption } from '../renamed-option.ts'
-import { retentionLines } from '../retention-report.ts'
+import { prunedLines, retentionLines } from '../retention-report.ts'
 import { requireValid } from '../../runs/start.ts'
 import { runWorkflow } from '../run-workflow.ts'
 import { verifyUnproved } from '../verify-unproved.ts'
@@ -101,12 +101,13 @@ async function proveAll(context: CommandContext, source: string, point: string |
   })
 }
 
-function backupLines({ id, storedBytes, seconds, warnings, proof, copies = [] }: BackupResult): (string | undefined)[] {
+function backupLines({ id, storedBytes, seconds, warnings, proof, copies = [], pruned }: BackupResult): (string | undefined)[] {
   return [
     `Recovery point ${id}: ${bytes(storedBytes)} in ${seconds.toFixed(1)} s`,
     ...warnings.map((warning) => `warning: ${warning}`),
     proof && `Verification (${proof.depth}): ${proof.ok ? 'passed' : 'FAILED'}`,
     copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
+    ...prunedLines(pruned),
   ]
 }
 

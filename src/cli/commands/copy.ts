@@ -5,6 +5,7 @@ import { bytes } from '../../core/readable.ts'
 import { DETACH, RETRIEVE } from '../context.ts'
 import type { Action } from '../program.ts'
 import { RenamedOption } from '../renamed-option.ts'
+import { prunedLines } from '../retention-report.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 export function addCopyCommand(program: Command, action: Action): void {
@@ -25,12 +26,13 @@ export function addCopyCommand(program: Command, action: Action): void {
 
 function lines({ copies, warnings }: CopyReport): string[] {
   return [
-    ...copies.flatMap(({ to, copied, bytes: sent, proved, passedOver, unnamed = 0, logs = [] }) => [
+    ...copies.flatMap(({ to, copied, bytes: sent, proved, passedOver, unnamed = 0, logs = [], pruned }) => [
       `${to}: ${copied.length} copied, ${bytes(sent)}, ${proved} verified there`,
       ...copied.map((id) => `  copied ${id}`),
       ...logs.map(({ archive, segments, bytes: size }) => `  log    ${archive}: ${segments} segments, ${bytes(size)}`),
       ...passedOver.map(({ id, why }) => `  skipped ${id}  ${why}`),
       ...(unnamed > 0 ? [`  skipped ${unnamed} more`] : []),
+      ...prunedLines(pruned),
     ]),
     ...warnings.map((warning) => `warning: ${warning}`),
   ]

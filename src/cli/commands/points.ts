@@ -6,6 +6,7 @@ import { shortRecipient } from '../../core/age-recipients.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
 import type { Hold, Manifest, PointSummary, Proof } from '../../core/records.ts'
+import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { byOption, type CommandContext, oneOf, withServices } from '../context.ts'
 import { bytes } from '../../core/readable.ts'
 import { columns } from '../output.ts'
@@ -60,12 +61,14 @@ export function addPointCommands(program: Command, action: Action): void {
             catalog.readersOf(manifest),
           ])
           const storageClasses = points.find((point) => point.id === id)?.storageClasses
+          const shrink = findUnacceptedShrink(points)
           const readable = readers.map((recipient) => `readable with the key ${shortRecipient(recipient)}`)
           context.output.result({ manifest, digest, repository, copies: others, storageClasses, proofs, holds, readers }, [
             ...manifestLines(manifest),
             storageClasses && `storage classes: ${storageClasses.join(', ')}`,
             ...(others.length > 0 ? [`in ${repository}; also in ${others.join(', ')}`] : []),
             ...readable,
+            shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
             ...noteLines(proofs, holds),
           ])
         }),
@@ -106,6 +109,23 @@ export function addPointCommands(program: Command, action: Action): void {
           context.output.result(result, [`${o.release ? 'released' : 'held'} ${recoveryPoint}`])
         },
       ),
+    )
+  addAcceptShrinkCommand(program, action)
+}
+
+function addAcceptShrinkCommand(program: Command, action: Action): void {
+  program
+    .command('accept-shrink <source> <point>')
+    .description('accept that a source shrank, and release the recovery point that was held for it')
+    .requiredOption('--reason <text>', 'give the reason, which is kept in the record')
+    .option('--repository <name>', 'accept it only for the replicas in this repository')
+    .addOption(byOption())
+    .action(
+      action(async (context, source: string, recoveryPoint: string, o: { reason: string; repository?: string; by: string }) => {
+        const input = { source, recoveryPoint, repository: o.repository, acceptShrink: true, actor: o.by, reason: o.reason }
+        const { result } = await runWorkflow(context, 'holdRecoveryPoint', input)
+        context.output.result(result, [`Accepted the current size of ${source}. The shrink guard no longer holds ${recoveryPoint}`])
+      }),
     )
 }
 
@@ -183,6 +203,6 @@ function noteLines(proofs: Proof[], holds: Hold[]): string[] {
       `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${assertions.filter((a) => a.ok).length} of ${assertions.length} checks`,
       ...assertions.filter((a) => !a.ok).map((a) => `  FAILED ${a.name}: expected ${a.expected}, found ${a.actual}`),
     ]),
-    ...holds.map((h) => `${h.held ? 'held' : 'released'} by ${h.actor} at ${h.at}: ${h.reason}`),
+    ...holds.map((h) => `${h.acceptsShrink ? 'shrink accepted' : h.held ? 'held' : 'released'} by ${h.actor} at ${h.at}: ${h.reason}`),
   ]
 }

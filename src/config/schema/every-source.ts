@@ -45,6 +45,13 @@ export const everySource = {
     .describe('address to call after each backup, like that of Healthchecks; also with /start and /fail. May be a secret reference'),
   copies,
   retention: retention.prefault({}),
+  shrinkThreshold: z
+    .string()
+    .regex(/^([1-9][0-9]?%|off)$/, 'must be a percentage from 1% to 99%, or off')
+    .default('50%')
+    .describe(
+      'a larger loss of rows, keys, files or bytes is an incident and holds an earlier backup; like 90%, or off for a cache or queue',
+    ),
   freshness: duration.optional().describe('holdfast status warns if the newest backup is older, like 25h'),
   objectives: z
     .strictObject({

@@ -105,6 +105,7 @@ function captured(
     artifacts: [...own, ...taken],
     consistency: { time },
     inventory: { objects: tally.facts() },
+    counts: { objects },
     sizeBytes: bytes,
     storedBytes: own.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
     fileCount: objects,

@@ -83,6 +83,7 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
       artifacts: [artifact],
       consistency: { time },
       inventory: { objects: tally.facts(), copies: factsOfCopies(copies) },
+      counts: { objects: tally.objects },
       sizeBytes: tally.bytes,
       storedBytes: artifact.storedBytes + count.bytes,
       fileCount: tally.objects,

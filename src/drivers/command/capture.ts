@@ -25,6 +25,7 @@ export async function capture(caller: Caller, context: DriverContext, { id }: Ca
       artifacts: [artifact],
       consistency: { time },
       inventory: { data: { bytes, digest: artifact.contentBlake3 ?? '' }, ...facts },
+      counts: Object.fromEntries(Object.entries(before).flatMap(([name, value]) => (/^\d+$/.test(value) ? [[name, Number(value)]] : []))),
       sizeBytes: bytes,
       fileCount: 1,
       warnings: [

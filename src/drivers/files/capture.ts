@@ -37,6 +37,7 @@ export async function capture(
       artifacts,
       consistency: { time, root, ...(git && { git }) },
       inventory: inventoryOf(counts, indexDigest, { passed: taken.passed, found: taken.secrets.length, ...(git && { git }) }),
+      counts: { files: counts.files },
       sizeBytes: counts.bytes,
       fileCount: counts.files,
       warnings: [...warnings, ...warningsOf(config, taken)],

@@ -2,6 +2,7 @@
 import { HoldfastError } from '../../core/errors.ts'
 import { bytesOf } from '../../core/duration.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured as CapturedPoint, DriverContext } from '../driver.ts'
 import { type ConsumerInfo, isLasting, serverOf, type StreamInfo, type StreamState } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
@@ -45,6 +46,7 @@ export async function capture(config: NatsSourceConfig, place: Place, context: D
       artifacts,
       inventory,
       consistency: { time, streams },
+      counts: { messages: sumFacts(inventory, 'stream ', 'messages') },
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
       warnings: work.warnings,

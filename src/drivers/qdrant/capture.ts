@@ -2,6 +2,7 @@
 import { Readable } from 'node:stream'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
 import { canonicalJson } from './canonical.ts'
 import { findCollection } from './collections.ts'
@@ -38,16 +39,18 @@ export async function capture(work: Work, context: DriverContext, request: Captu
       taken.push((await takeCollection(capturing, note, own)) ?? { artifacts: [], inventory: {} })
     }
     const artifacts = taken.flatMap((one) => one.artifacts)
+    const inventory: Inventory = Object.assign({}, ...taken.map((one) => one.inventory))
     const times = snapshots.map(({ sentAt }) => sentAt).sort()
     return {
       artifacts,
-      inventory: Object.assign({}, ...taken.map(({ inventory }) => inventory)),
+      inventory,
       consistency: {
         time: times[0] ?? new Date().toISOString(),
         // Each collection has a moment of its own: so late is the last.
         ...(times.length > 0 && { until: times.at(-1) }),
         nodes: [...new Map(snapshots.map(({ node, peer }) => [peer, node]))].map(([peer, node]) => ({ node, peer })),
       },
+      counts: { points: sumFacts(inventory, entryOf(''), 'points', 'points from') },
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
       warnings,

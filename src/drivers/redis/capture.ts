@@ -8,6 +8,7 @@ import { Readable } from 'node:stream'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
 import { ACL_PART, usersOf } from './acl.ts'
 import { checkRdb, type RdbFacts } from './check.ts'
@@ -67,6 +68,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
       artifacts,
       consistency: { time: rdb.at.toISOString(), databases: source.databases, usedMemory: rdb.usedMemory },
       inventory: { rdb: rdbEntry(rdb), ...looked?.inventory },
+      counts: { keys: rdb.keys, ...(looked && { 'graph nodes': sumFacts(looked.inventory, 'graph ', 'nodes') }) },
       sizeBytes: rdb.bytes,
       fileCount: artifacts.length,
       warnings: [

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { digestOfFile } from '../common/file-digest.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { bytesOfAll, type FoundFile, filesOf, wholeDigest } from './files.ts'
@@ -35,6 +36,7 @@ export async function capture(
     artifacts,
     consistency: { time: String(snapshot?.['at']), snapshot: id },
     inventory: { ...wholeOf(artifacts), ...opened.inventory },
+    ...(Object.keys(opened.inventory).length > 0 && { counts: { keys: sumFacts(opened.inventory, 'column family ', 'estimated keys') } }),
     sizeBytes: totalBytes,
     storedBytes: artifacts.filter(({ key }) => !stored.keys.has(key)).reduce((sum, artifact) => sum + artifact.storedBytes, 0),
     fileCount: files.length,

@@ -5,6 +5,7 @@ import { seconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import { partOf } from '../common/part.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
 import { type BundleLimits, type StoredBundles, storeBundles } from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
@@ -55,6 +56,7 @@ export async function capture(
         artifacts,
         consistency: { time, ...runs.extent },
         inventory: { ...small.inventory, ...inventoryOf(config, runs.extent) },
+        counts: { schedules: sumFacts(small.inventory, 'schedules', 'schedules') },
         sizeBytes: total(({ plainBytes = 0 }) => plainBytes),
         storedBytes: total(({ storedBytes }) => storedBytes, [...small.artifacts, ...runs.stored]),
         fileCount: artifacts.length,

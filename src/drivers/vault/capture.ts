@@ -2,6 +2,7 @@
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
+import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, DriverContext } from '../driver.ts'
 import { checked, type SnapshotFacts } from './archive.ts'
 import { contentsOf, leaderOf, sealStatus } from './facts.ts'
@@ -27,6 +28,7 @@ export async function capture(work: Work, context: DriverContext, sink: Artifact
       artifacts: [artifact],
       inventory: { snapshot: facts, ...(await selfOf(vault, work)), ...token, ...same },
       consistency: { time, snapshot: `${facts.term}-${facts.index}` },
+      ...(second.hidden.length === 0 && { counts: { secrets: sumFacts(second.inventory, 'keys of ', 'keys') } }),
       sizeBytes: artifact.plainBytes ?? 0,
       fileCount: 1,
       warnings,

@@ -43,7 +43,6 @@ describe('statistics of a source', () => {
     ({ ...point(`2025-10-1${id}T02:00:00Z`, kind), id, sizeBytes }) as PointSummary
   it.each([
     ['grown by more than half', [sized('1', 'full', 2e6), sized('2', 'full', 3.1e6)], ['2 has 3.1 MB, 1 had 2.0 MB']],
-    ['shrunk by more than half', [sized('1', 'full', 2e6), sized('2', 'full', 0.9e6)], ['2 has 900.0 kB, 1 had 2.0 MB']],
     ['grown by just half', [sized('1', 'full', 2e6), sized('2', 'full', 3e6)], []],
     ['of another kind', [sized('1', 'full', 2e6), sized('2', 'scheduled', 9e6)], []],
     ['an increment', [sized('1', 'incremental', 2e6), sized('2', 'incremental', 9e6)], []],

@@ -1,0 +1,132 @@
+/**
+ * The shrink guard: detects that a source lost much of its data, and protects one earlier recovery point until a person accepts it.
+ *
+ * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
+ * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
+ */
+import { newestFirst, objectionTo } from './points.ts'
+import { bytes } from './readable.ts'
+import type { Manifest, PointSummary, Shrink } from './records.ts'
+
+const HOUR_MS = 3_600_000
+const DAY_MS = 24 * HOUR_MS
+/** An older recovery point does not count as "that of a day ago". */
+const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
+/** A recovery point with this fraction of the day's largest size is complete enough to be held instead of the largest. */
+const NEARLY_COMPLETE = 0.9
+/** A smaller loss is noise, for which retention keeps no additional recovery point. */
+const MIN_DECLINE = 0.01
+
+type MeasuredPoint = Pick<PointSummary, 'id' | 'kind' | 'driver' | 'createdAt' | 'sizeBytes' | 'counts'>
+type Loss = Pick<Shrink, 'measure' | 'before' | 'after'> & { reference: PointSummary; fraction: number }
+
+/** Converts the setting `shrinkThreshold` (`50%` or `off`) to a fraction. Returns undefined if the guard is disabled. */
+export const parseShrinkThreshold = (setting: string): number | undefined =>
+  setting === 'off' ? undefined : Number.parseInt(setting, 10) / 100
+
+/**
+ * Returns the shrink guard's fields for the manifest of a new recovery point.
+ *
+ * @param points - The published recovery points of the same source, in any order.
+ * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
+ */
+export function checkShrink(
+  point: MeasuredPoint,
+  points: readonly PointSummary[],
+  threshold: number | undefined,
+): Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo'> {
+  // A safety backup contains the state that a person is about to replace, often because it was emptied.
+  const isChecked = threshold !== undefined && point.kind !== 'pre_restore'
+  const shrink = findUnacceptedShrink(points) ?? (isChecked ? detectShrink(point, points, threshold) : undefined)
+  const shrinkAcceptedUpTo = findLastAcceptance(points)
+  return { ...(shrink && { shrink }), ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }) }
+}
+
+/** Returns the shrink that nobody has accepted yet. `points` are the recovery points of one source, in any order. */
+export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | undefined {
+  const accepted = findLastAcceptance(points)
+  return points
+    .flatMap(({ shrink }) => (shrink && (accepted === undefined || Date.parse(shrink.at) > Date.parse(accepted)) ? [shrink] : []))
+    .sort((a, b) => Date.parse(a.at) - Date.parse(b.at))[0]
+}
+
+/**
+ * Returns the recovery point that an unaccepted shrink holds, among those of one source in one repository. A replica repository may
+ * lack the one that the shrink names. Then its newest recovery point from before the shrink is held.
+ */
+export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
+  const shrink = findUnacceptedShrink(points)
+  if (!shrink) return undefined
+  const earlier = withoutSafetyBackups(points).filter(({ createdAt }) => Date.parse(createdAt) < Date.parse(shrink.at))
+  return points.find(({ id }) => id === shrink.heldId) ?? earlier[0]
+}
+
+/**
+ * Returns the largest recovery point of the last day if the source is smaller now. Retention keeps it: with frequent backups and a
+ * small `keepLast`, a gradual loss would otherwise delete its own reference before it reaches the threshold.
+ */
+export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
+  const [newest] = withoutSafetyBackups(points)
+  const since = findUnacceptedShrink(points)?.at ?? findLastAcceptance(points)
+  return newest && listLosses(newest, points, since).find(({ fraction }) => fraction > MIN_DECLINE)?.reference
+}
+
+/** Returns the loss and the held recovery point as text without a final period. */
+export function describeShrink({ measure, before, after, id, heldId }: Shrink): string {
+  const amounts = measure === 'bytes' ? `${bytes(before)} to ${bytes(after)}` : `${before} to ${after} ${measure}`
+  return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
+}
+
+/** Returns the command that accepts the shrink and releases its hold. */
+export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string => `holdfast accept-shrink ${source} ${heldId} --reason "…"`
+
+/** Returns the description followed by the command, for output that has no separate field for a command. */
+export const shrinkWarning = (source: string, shrink: Shrink): string => `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}`
+
+function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {
+  const losses = listLosses(point, points, findLastAcceptance(points)).filter(({ fraction }) => fraction > threshold)
+  const [worst] = losses
+  if (!worst) return undefined
+  const comparable = losses.filter(({ measure }) => measure === worst.measure)
+  const largest = Math.max(...comparable.map(({ before }) => before))
+  // The previous backup has the latest writes, but it may have been taken while the data was being deleted.
+  const complete = comparable
+    .filter(({ before }) => before >= largest * NEARLY_COMPLETE)
+    .sort((a, b) => newestFirst(a.reference, b.reference))
+  const { reference, measure, before, after } =
+    complete.find((loss) => objectionTo(loss.reference, points) === undefined) ?? complete[0] ?? worst
+  return { id: point.id, at: point.createdAt, heldId: reference.id, measure, before, after }
+}
+
+/** Compares every measure that both recovery points have. Returns the largest loss first; among equal ones, the newest reference. */
+function listLosses(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): Loss[] {
+  const current = measuresOf(point)
+  return selectReferences(point, points, since)
+    .flatMap((reference) =>
+      Object.entries(measuresOf(reference)).flatMap(([measure, before]) => {
+        const after = current[measure]
+        return after !== undefined && after < before ? [{ reference, measure, before, after, fraction: (before - after) / before }] : []
+      }),
+    )
+    .sort((a, b) => b.fraction - a.fraction)
+}
+
+/** Selects the previous backup, that of a day ago, and all between them, newest first. Backups before `since` are ignored. */
+function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
+  const ageMs = ({ createdAt }: PointSummary) => Date.parse(point.createdAt) - Date.parse(createdAt)
+  const earlier = withoutSafetyBackups(points).filter(
+    ({ id, driver, createdAt }) =>
+      id !== point.id && driver === point.driver && (since === undefined || Date.parse(createdAt) >= Date.parse(since)),
+  )
+  const dayAgo = earlier.find((one) => ageMs(one) >= DAY_MS && ageMs(one) <= MAX_REFERENCE_AGE_MS)
+  return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one) < DAY_MS)
+}
+
+const measuresOf = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
+
+const withoutSafetyBackups = (points: readonly PointSummary[]): PointSummary[] =>
+  points.filter(({ kind }) => kind !== 'pre_restore').sort(newestFirst)
+
+function findLastAcceptance(points: readonly PointSummary[]): string | undefined {
+  return points.flatMap(({ shrinkAcceptedUpTo }) => shrinkAcceptedUpTo ?? []).sort((a, b) => Date.parse(b) - Date.parse(a))[0]
+}

@@ -1,0 +1,160 @@
+/** Retention and the shrink guard through the real activities, on a repository in memory. */
+import { afterEach, describe, expect, it, vi } from 'vitest'
+import { createPublishActivities } from '../../../activities/publish.ts'
+import { createRetentionActivities } from '../../../activities/retention.ts'
+import type { Services } from '../../../activities/services.ts'
+import { type Staged, stage } from '../../../src/catalog/staged.ts'
+import { logicalSource } from '../../../src/config/schema.ts'
+import type { PointKind } from '../../../src/core/ids.ts'
+import { statusOf } from '../../../src/state/source-status.ts'
+import { createMemoryStore } from '../../../src/storage/memory.ts'
+import { inActivity } from '../../support/activity.ts'
+import { catalogOn, proofOf, putArtifact } from '../../support/catalog.ts'
+
+const source = 'orders'
+afterEach(() => void vi.useRealTimers())
+
+interface BackupOptions extends Partial<Staged> {
+  kind?: PointKind
+  hoursLater?: number
+  passes?: boolean
+}
+
+function openRepository(settings: object = {}) {
+  vi.useFakeTimers({ toFake: ['Date'] })
+  const store = createMemoryStore()
+  const catalog = catalogOn(store)
+  const base = { driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', retention: { keepLast: 2 } }
+  const services = {
+    config: { sources: { orders: logicalSource.parse({ ...base, ...settings }) }, repositories: {}, encryption: { recipients: ['age1'] } },
+    store: async () => store,
+    catalog: async () => catalog,
+    repositoryDriver: async () => ({}),
+  } as unknown as Services
+  const retention = createRetentionActivities(services)
+  const points = () => catalog.listPoints(source)
+  const request = (id: string) => ({ source, id, held: false, actor: 'ana', reason: 'intended', at: new Date().toISOString() })
+
+  /** Publishes, verifies and prunes, as the backup workflow does. */
+  async function backUp(keys: number, { kind = 'manual', hoursLater = 1, passes = true, ...captured }: BackupOptions = {}) {
+    vi.setSystemTime(Date.now() + hoursLater * 3_600_000)
+    const time = new Date().toISOString()
+    const place = { source, id: await catalog.reserveId(source, kind, new Date()), attempt: 1 }
+    const artifacts = [await putArtifact(store, source, place.id)]
+    const staged = { artifacts, consistency: { time }, counts: { keys }, sizeBytes: 100, fileCount: 1, warnings: [], versions: {} }
+    const digest = await stage(store, place, { ...staged, startedAt: time, ...captured })
+    const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
+    await inActivity(() => createPublishActivities(services).publish(input))
+    const published = await catalog.readManifest(source, place.id)
+    await catalog.appendProof(proofOf(published.manifest, published.digest, { depth: 'full', ok: passes, completedAt: time }))
+    await inActivity(async () => retention.deletePoints(await retention.planRetention({ source })))
+    return place.id
+  }
+  return {
+    backUp,
+    retention,
+    request,
+    accept: (id: string) => retention.holdPoint({ ...request(id), acceptShrink: true }),
+    ids: async () => (await points()).map(({ id }) => id),
+    held: async () => (await points()).filter(({ held }) => held).map(({ id }) => id),
+    shrink: async () => statusOf(source, await points()).shrink,
+  }
+}
+
+it('retention counts recovery points whose verification failed', async () => {
+  const { backUp, ids } = openRepository({ retention: { keepLast: 7 } })
+  const taken = [await backUp(10, { passes: false }), await backUp(10, { passes: false }), await backUp(10)]
+  expect(await ids()).toEqual(taken)
+})
+
+describe('the shrink guard', () => {
+  it('holds the same single recovery point however often the emptied source is backed up', async () => {
+    const { backUp, ids, held, shrink } = openRepository()
+    await backUp(3)
+    const full = await backUp(3)
+    const first = await backUp(0)
+    await backUp(0, { hoursLater: 100 })
+    const last = [await backUp(0), await backUp(0)]
+    expect(await ids()).toEqual([full, ...last])
+    expect(await held()).toEqual([full])
+    expect(await shrink()).toMatchObject({ id: first, heldId: full, measure: 'keys', before: 3, after: 0 })
+  })
+
+  const table = (rows: number) => ({
+    content: { tables: { 'public.t': { rows, digest: '' } }, sequences: {}, largeObjects: { count: 0, digest: '' }, schema: '' },
+  })
+  it.each<[string, BackupOptions, BackupOptions]>([
+    ['bytes', { sizeBytes: 100 }, { sizeBytes: 49 }],
+    ['rows', table(10), table(4)],
+    ['keys', { kind: 'full' }, { kind: 'incremental', counts: { keys: 4 } }],
+  ])('detects a loss of %s alone', async (measure, before, after) => {
+    const { backUp, shrink } = openRepository()
+    const heldId = await backUp(10, before)
+    await backUp(10, after)
+    expect(await shrink()).toMatchObject({ heldId, measure })
+  })
+
+  it('detects a gradual loss although keepLast would have pruned its reference', async () => {
+    const { backUp, held } = openRepository()
+    const full = await backUp(1000)
+    for (const keys of [850, 720, 610, 520, 440, 100, 0]) await backUp(keys, { hoursLater: 3 })
+    expect(await held()).toEqual([full])
+  })
+
+  it('does not hold a backup that was taken during the deletion, or a failed one if another is complete', async () => {
+    const { backUp, held } = openRepository()
+    const full = await backUp(1000)
+    await backUp(1000, { passes: false })
+    await backUp(600, { passes: false })
+    await backUp(0)
+    expect(await held()).toEqual([full])
+  })
+
+  it('ignores exactly half, a slow decline, stored bytes, missing counts and safety backups', async () => {
+    const { backUp, shrink } = openRepository()
+    await backUp(1000, { storedBytes: 1000 })
+    await backUp(500, { storedBytes: 1, kind: 'incremental' })
+    for (const keys of [350, 250, 180]) await backUp(keys, { hoursLater: 24 })
+    await backUp(0, { kind: 'pre_restore' })
+    await backUp(0, { counts: {} })
+    expect(await shrink()).toBeUndefined()
+  })
+
+  it.each([
+    ['off', 0, false],
+    ['90%', 10, false],
+    ['90%', 9, true],
+  ])('with shrinkThreshold %s, 100 keys to %i is a shrink: %s', async (shrinkThreshold, keys, isShrink) => {
+    const { backUp, held } = openRepository({ shrinkThreshold })
+    await backUp(100)
+    await backUp(keys)
+    expect(await held()).toHaveLength(isShrink ? 1 : 0)
+  })
+
+  it('refuses delete and release, and names the command that accepts the shrink', async () => {
+    const { backUp, retention, request, accept } = openRepository()
+    const id = await backUp(10)
+    const empty = await backUp(0)
+    const next = `holdfast accept-shrink orders ${id} --reason "…"`
+    await expect(retention.mayDelete({ source, id })).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
+    await expect(retention.holdPoint(request(id))).rejects.toMatchObject({ code: 'POINT_PROTECTED', next })
+    await expect(accept(empty)).rejects.toMatchObject({ code: 'NOT_FOUND', next })
+    const stalePlan = { source, keep: [], delete: [{ id, reason: 'old' }], locked: [], held: [] }
+    expect(await inActivity(() => retention.deletePoints(stalePlan))).toMatchObject({ held: [id] })
+  })
+
+  it('stays accepted after the accepted recovery point is pruned, keeps manual holds, and detects the next loss', async () => {
+    const { backUp, retention, request, accept, held, shrink } = openRepository()
+    const full = await backUp(1000)
+    await retention.holdPoint({ ...request(full), held: true })
+    await backUp(100)
+    await accept(full)
+    await accept(full)
+    expect(await shrink()).toBeUndefined()
+    for (const keys of [100, 100, 100]) await backUp(keys)
+    const last = await backUp(100)
+    expect(await held()).toEqual([full])
+    await backUp(0)
+    expect(await held()).toEqual([full, last])
+  })
+})
