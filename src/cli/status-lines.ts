@@ -2,6 +2,7 @@
 import { sizeText } from '../core/duration.ts'
 import { bytes, span } from '../core/readable.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
+import { shrinkWarning } from '../core/shrink.ts'
 import { missedText } from '../state/objectives.ts'
 import type { CopiesStatus } from '../state/points.ts'
 import type { SourceStats } from '../state/source-stats.ts'
@@ -19,6 +20,7 @@ export function statusLines(statuses: readonly SourceStatus[]): string[] {
   ])
   return [
     ...columns([['source', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows]),
+    ...statuses.flatMap(({ source, shrink }) => (shrink ? `SHRANK ${source}. ${shrinkWarning(source, shrink)}` : [])),
     ...statuses.flatMap(({ source, failed = [] }) =>
       failed.map((id) => `VERIFICATION FAILED ${source} ${id}. For the reason: holdfast show ${source} ${id}`),
     ),

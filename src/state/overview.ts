@@ -3,6 +3,7 @@ import { seconds } from '../core/duration.ts'
 import type { PointSummary } from '../core/records.ts'
 import { span } from '../core/readable.ts'
 import { shellWord } from '../core/shell.ts'
+import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
 import type { CertificateSeen } from './certificates.ts'
 import type { GroupOverview, Waiting } from './groups.ts'
@@ -141,6 +142,7 @@ function problemOf(status: SourceStatus, { verified, freshness, now, lastBackup,
   })
   const backUp = { type: 'backup', input: { source } } as const
   const verify = { type: 'verifyRestore', input: { source, recoveryPoint: newest } } as const
+  if (status.shrink) return found('failing', describeShrink(status.shrink), acceptShrinkCommand(source, status.shrink))
   if (lastBackup?.outcome === 'failed')
     return found('failing', 'The last backup failed', `holdfast status --run ${shellWord(lastBackup.workflowId)}`, backUp)
   if (failed[0] !== undefined)

@@ -143,6 +143,7 @@ function exitCodeOf({ sources, copies, repositories, problems, keys, temporal }:
   if (temporal) return temporal.exitCode
   const lacking = sources.some((source) => {
     const { fresh, newestGood, failed, windowProblem } = source
+    if (source.shrink) return true
     return fresh === false || !newestGood || failed !== undefined || windowProblem !== undefined || missedText(source) !== undefined
   })
   const crowded = repositories.some(({ state }) => state !== 'ok')
