@@ -25,7 +25,11 @@ const timeOf = ({ createdAt }: PointSummary) => Date.parse(createdAt)
 function keptByDocs(points: PointSummary[], { keepLast, daily, monthly, withinHours }: Rules, now: number): PointSummary[] {
   const lastOfPeriods = (some: PointSummary[], dateLength: number, count: number) =>
     [...new Map(some.map((one) => [one.createdAt.slice(0, dateLength), one])).values()].reverse().slice(0, count)
-  const byCounts = (some: PointSummary[]) => [...some.slice(-keepLast), ...lastOfPeriods(some, 10, daily), ...lastOfPeriods(some, 7, monthly)]
+  const byCounts = (some: PointSummary[]) => [
+    ...some.slice(-keepLast),
+    ...lastOfPeriods(some, 10, daily),
+    ...lastOfPeriods(some, 7, monthly),
+  ]
   const young = points.filter((one) => now - timeOf(one) < withinHours * HOUR)
   return [...young, ...byCounts(points), ...byCounts(points.filter(({ good }) => good))]
 }
@@ -35,7 +39,9 @@ function referencesByDocs(points: PointSummary[], newest: PointSummary, accepted
   const earlier = points.filter((one) => timeOf(one) >= acceptedAt)
   const hoursOld = (one: PointSummary) => (timeOf(newest) - timeOf(one)) / HOUR
   const dayAgo = earlier.filter((one) => hoursOld(one) >= 24 && hoursOld(one) <= 36).slice(-1)
-  return [...earlier.slice(-1), ...earlier.filter((one) => hoursOld(one) < 24), ...dayAgo].filter((one) => newest.sizeBytes < one.sizeBytes / 2)
+  return [...earlier.slice(-1), ...earlier.filter((one) => hoursOld(one) < 24), ...dayAgo].filter(
+    (one) => newest.sizeBytes < one.sizeBytes / 2,
+  )
 }
 
 it('no sequence of backups, failed verifications and emptied sources deletes a recovery point that the documented rules keep', () => {

@@ -28,7 +28,9 @@ test('a backup that cannot be published is no recovery point, and the engine kee
       throw new HoldfastError('INTEGRITY', 'cannot publish')
     }
     Object.defineProperty(shop, 'shrinkThreshold', { get: refuse, enumerable: false })
-    const end = await endOf(backup('full')).finally(() => Object.defineProperty(shop, 'shrinkThreshold', { value: '50%', enumerable: true }))
+    const end = await endOf(backup('full')).finally(() =>
+      Object.defineProperty(shop, 'shrinkThreshold', { value: '50%', enumerable: true }),
+    )
     expect(end).toMatchObject({ code: 'INTEGRITY' })
     expect(await labels()).toEqual(before)
     expect((await points()).map(({ label }) => label)).toEqual(before)
