@@ -12,6 +12,8 @@ export interface TestFolder {
   workflows: string
   /** What Node compiled, for every further process of the run. */
   compiled: string
+  /** Data directories that tests copy instead of running initdb. */
+  templates: string
   remove(): Promise<void>
 }
 
@@ -27,15 +29,15 @@ export async function openTestFolder(): Promise<TestFolder> {
   await removeAbandoned(parent)
   // Short: sockets lie below it, whose whole path has 107 bytes.
   const base = join(parent, `hf-${process.pid}`)
-  const [tests, compiled] = [join(base, 't'), join(base, 'compiled')]
+  const [tests, compiled, templates] = [join(base, 't'), join(base, 'compiled'), join(base, 'templates')]
   await mkdir(base)
-  for (const folder of [tests, compiled]) {
+  for (const folder of [tests, compiled, templates]) {
     await mkdir(folder)
     // As the one it stands for: servers that run as another user keep their data below it.
     await chmod(folder, 0o1777)
   }
   const remove = () => rm(base, { recursive: true, force: true, maxRetries: 5 })
-  return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, remove }
+  return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, templates, remove }
 }
 
 /** Whether the folder is in memory, has the room, and does what tests ask of a file system: run programs, keep attributes. */

@@ -10,6 +10,7 @@ import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
+import { initDataDir } from './postgres-template.ts'
 import { POSTGRES_BIN, POSTGRES_PACKAGE } from './programs.ts'
 
 export { POSTGRES_BIN }
@@ -148,8 +149,10 @@ export async function createCluster(options: ClusterOptions = {}): Promise<Clust
   await chmod(dir, 0o755)
   const dataDir = await postgresFolder(join(dir, 'data'))
   const socketDir = await postgresFolder(join(dir, 'socket'), 0o755)
-  const how = ['-U', 'postgres', '-A', 'trust', '-k', '-N', '-E', 'UTF8', '--locale=C.UTF-8']
-  await run(postgresCommand('initdb', ['-D', dataDir, ...how, ...(options.initdb ?? [])], {}, binDir))
+  const how = ['-U', 'postgres', '-A', 'trust', '-k', '-N', '-E', 'UTF8', '--locale=C.UTF-8', ...(options.initdb ?? [])]
+  await initDataDir(dataDir, [binDir, ...how], async (target) => {
+    await run(postgresCommand('initdb', ['-D', target, ...how], {}, binDir))
+  })
   const address = options.address ?? '127.0.0.1'
   const port = options.port ?? (await freePort(address))
   await appendFile(

@@ -1,0 +1,64 @@
+/** Creates PostgreSQL data directories for tests by copying a template, which is about ten times cheaper than running initdb. */
+import { createHash, randomBytes } from 'node:crypto'
+import { existsSync } from 'node:fs'
+import { open, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { run } from '../../src/process/run.ts'
+import { withLock } from '../lock.mjs'
+
+/** Names the directory for templates. The test runner sets it for the duration of a run. */
+export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'
+
+/** Offset of `xlp_sysid` in the long page header that starts each WAL segment. No checksum covers it. */
+const WAL_SYSTEM_ID_OFFSET = 24
+
+/**
+ * Fills the empty directory `dataDir` with a new cluster. Like initdb, it gives every cluster its own system identifier.
+ *
+ * @param variant - Everything that changes the result of initdb: the program's path and its options.
+ * @param initdb - Runs initdb in the given directory. Called once per variant, or every time outside a test run.
+ */
+export async function initDataDir(dataDir: string, variant: readonly string[], initdb: (dir: string) => Promise<void>): Promise<void> {
+  const templates = process.env[TEMPLATES_VARIABLE]
+  if (!templates) return initdb(dataDir)
+  const template = join(templates, createHash('sha256').update(JSON.stringify(variant)).digest('hex').slice(0, 12))
+  if (!existsSync(template))
+    await withLock(template, async () => {
+      if (existsSync(template)) return
+      await rm(`${template}.new`, { recursive: true, force: true })
+      await initdb(`${template}.new`)
+      await rename(`${template}.new`, template)
+    })
+  await run({ program: 'cp', args: ['-a', `${template}/.`, dataDir] })
+  await assignSystemId(dataDir)
+}
+
+/** Randomizes the lower half of the system identifier in pg_control and the WAL. The upper half is the creation time. */
+async function assignSystemId(dataDir: string): Promise<void> {
+  const controlFile = join(dataDir, 'global', 'pg_control')
+  const control = await readFile(controlFile)
+  const checksumOffset = findChecksum(control)
+  randomBytes(4).copy(control)
+  control.writeUInt32LE(crc32c(control.subarray(0, checksumOffset)), checksumOffset)
+  await writeFile(controlFile, control)
+  const walDir = join(dataDir, 'pg_wal')
+  for (const name of (await readdir(walDir)).filter((entry) => /^[0-9A-F]{24}$/.test(entry))) {
+    const segment = await open(join(walDir, name), 'r+')
+    await segment.write(control, 0, 8, WAL_SYSTEM_ID_OFFSET).finally(() => segment.close())
+  }
+}
+
+/** The checksum is the last field of pg_control and covers all bytes before it. Its offset depends on the major version. */
+function findChecksum(control: Buffer): number {
+  for (let offset = 8; offset < 512; offset += 4) if (control.readUInt32LE(offset) === crc32c(control.subarray(0, offset))) return offset
+  throw new Error('pg_control of the template has no valid checksum')
+}
+
+function crc32c(bytes: Uint8Array): number {
+  let crc = ~0
+  for (const byte of bytes) {
+    crc ^= byte
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? 0x82f63b78 : 0)
+  }
+  return ~crc >>> 0
+}
