@@ -1,9 +1,13 @@
-/** The command line as a user has it: a process of its own, its words, its exit code. */
+/** Runs the command line in tests: in the test's process where possible, because starting Node costs more than most commands. */
 import { spawn } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import { expect } from 'vitest'
+import { createProgram } from '../../src/cli/program.ts'
+import { commandOf, WAL_COMMANDS } from '../../src/cli/words.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { openServices } from '../../workers/services.ts'
+import { catchStreams } from '../unit/cli/support.ts'
 
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
@@ -14,8 +18,20 @@ export interface Said {
   stderr: string
 }
 
-/** Runs it to its end. */
+/** Runs a command to its end. It gets its own process if it has its own environment, or if it is a WAL command as PostgreSQL runs it. */
 export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<Said> {
+  const needsProcess = Object.keys(env).length > 0 || WAL_COMMANDS.includes(commandOf(args) ?? '')
+  return needsProcess ? runAsChild(args, env) : runInProcess(args)
+}
+
+async function runInProcess(args: string[]): Promise<Said> {
+  const streams = catchStreams()
+  const unsupported = () => Promise.reject(new Error('start long-running commands with interrupt()'))
+  const code = await createProgram({ openServices, serve: unsupported, dev: unsupported }, streams).run(args)
+  return { code, stdout: streams.stdout, stderr: streams.stderr }
+}
+
+async function runAsChild(args: string[], env: Record<string, string>): Promise<Said> {
   const { exitCode, stdout, stderr } = await run(
     { program: process.execPath, args: [ENTRY, ...args], env: { HOLDFAST_LOG_LEVEL: 'warn', ...env } },
     { accept: ANY_EXIT, timeoutMs: 600_000 },
