@@ -5,12 +5,12 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
 import { postgresCommand, reachableFolder } from '../../scripts/toolbox/postgres.ts'
-import { queuesOf } from '../../src/cli/doctor/temporal.ts'
 import { unlinkShortPath } from '../../src/drivers/common/short-path.ts'
 import { withClient } from '../support/session.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { answer, holdfast, inTerminal, interrupt, refusal } from '../support/cli.ts'
+import { waitForWorkers } from '../support/workers-ready.ts'
 
 const LOGICAL = 'shop-logical'
 const PHYSICAL = 'shop'
@@ -43,8 +43,7 @@ beforeAll(async () => {
   await stack.pair.primary.query(
     'create table writes (id bigint primary key, note text not null); insert into writes select n, n::text from generate_series(1, 1000) n',
   )
-  for (const { queue } of queuesOf(stack.config))
-    await until(() => isServed(queue), { timeoutMs: 120_000, everyMs: 500, what: `a worker on ${queue}` })
+  await waitForWorkers(stack)
 }, 300_000)
 afterAll(async () => {
   await cleanup?.end()
@@ -52,18 +51,6 @@ afterAll(async () => {
   if (tmp === undefined) delete process.env['TMPDIR']
   else process.env['TMPDIR'] = tmp
 }, 180_000)
-
-/** As the protocol numbers the activities of a queue. */
-const ACTIVITIES = 2
-async function isServed(queue: string): Promise<boolean> {
-  const { connection } = stack.client
-  const { pollers } = await connection.workflowService.describeTaskQueue({
-    namespace: 'default',
-    taskQueue: { name: queue },
-    taskQueueType: ACTIVITIES,
-  })
-  return pollers.length > 0
-}
 
 describe('doctor and apply', { timeout: 300_000 }, () => {
   it('doctor finds what apply has not made yet, and says what to do about each finding', async () => {

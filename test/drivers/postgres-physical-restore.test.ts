@@ -1,0 +1,48 @@
+/** Backup, verification and restore in place with both physical PostgreSQL drivers. The edge cases are in the slow suite. */
+import { join } from 'node:path'
+import { expect, onTestFinished, test } from 'vitest'
+import type { Manifest } from '../../src/core/records.ts'
+import { contextFor, failures } from '../conformance/driver.ts'
+import { type BasebackupSource, createBasebackupSource } from '../support/basebackup.ts'
+import { createPhysicalSource } from '../support/physical.ts'
+
+type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts' | 'destroy'> & { backUp(): Promise<Manifest> }
+
+const SOURCES: Record<string, () => Promise<Source>> = {
+  'postgres-physical': async () => {
+    const source = await createPhysicalSource({ live: true })
+    return { ...source, backUp: () => source.take('20260101_000000_full', 'full') }
+  },
+  'postgres-basebackup': async () => {
+    const source = await createBasebackupSource()
+    return { ...source, backUp: () => source.take('full') }
+  },
+}
+
+test.for(Object.entries(SOURCES))('%s backs up a cluster, verifies the backup and restores it in place', async ([, open]) => {
+  const { root, cluster, driver, artifacts, backUp, destroy } = await open()
+  onTestFinished(destroy)
+  await cluster.query('create table orders as select generate_series(1, 100) as id')
+  const manifest = await backUp()
+
+  const dir = join(root, 'instance')
+  try {
+    const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir })
+    const assertions = [{ name: 'has all orders', sql: 'select count(*) = 100 from orders' }]
+    const checks = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
+    expect(checks.map(({ name }) => name)).toContain('amcheck')
+    expect(failures(checks)).toEqual([])
+  } finally {
+    await driver.destroy({ dir })
+  }
+
+  await cluster.query('drop table orders')
+  const { live } = driver
+  if (!live) throw new Error('the driver cannot restore in place')
+  const fingerprint = await live.fingerprint()
+  await live.check(manifest, fingerprint, {})
+  const staged = await live.restoreAside(contextFor(), manifest, artifacts, { dir, choice: {} })
+  await live.swap(manifest, fingerprint, staged.oid, { context: contextFor(), source: artifacts, dir, choice: {} })
+  await cluster.query('insert into orders values (101)')
+  expect(await cluster.query('select count(*)::int as count from orders')).toEqual([{ count: 101 }])
+})

@@ -1,0 +1,52 @@
+/** A planned failover and a failback of a real PostgreSQL failover group, with the real workflows, worker and DNS server. */
+import { afterAll, beforeAll, expect, test, vi } from 'vitest'
+import { resultOf } from '../../scripts/quickstart/session.ts'
+import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
+import { approveAs } from '../../scripts/quickstart/steps-failover.ts'
+import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
+import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
+import { answer } from '../support/cli.ts'
+import { waitForWorkers } from '../support/workers-ready.ts'
+
+const cleanup = createCleanup()
+let stack: Stack
+
+beforeAll(async () => {
+  // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
+  vi.stubEnv('TMPDIR', process.env['TMPDIR'])
+  stack = await startStack(() => {}, cleanup, new AbortController().signal)
+  await waitForWorkers(stack)
+  await answer(['--config', stack.configFile, 'apply'])
+  // The checks of the failover group query this table.
+  await stack.pair.primary.query('create table writes (id int primary key); insert into writes values (1)')
+})
+afterAll(async () => {
+  await cleanup.end()
+  vi.unstubAllEnvs()
+})
+
+async function runApproved<Report>(type: string, input: object = {}): Promise<Report> {
+  const args = [{ group: 'shop', reason: 'maintenance', requestedBy: 'ana', ...input }]
+  const handle = await stack.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: type, args })
+  await approveAs(handle, 'bo', 'the plan is correct')
+  return resultOf<Report>(handle)
+}
+
+async function expectRoles(primary: PairSite, standby: PairSite, rowId: number): Promise<void> {
+  await primary.query(`insert into writes values (${rowId})`)
+  await awaitStreaming(primary)
+  await expect(standby.query('insert into writes values (0)')).rejects.toThrow('read-only')
+  await expect.poll(() => standby.query('select count(*)::int as count from writes')).toEqual([{ count: rowId }])
+}
+
+test('a planned failover and a failback each leave one writable primary with all rows', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+
+  const failover = await runApproved<FailoverReport>('failover', { mode: 'planned' })
+  expect(failover.loss.zero).toBe(true)
+  await expectRoles(west, east, 2)
+
+  const failback = await runApproved<FailbackReport>('failback')
+  expect(failback.backup).toBeTruthy()
+  await expectRoles(east, west, 3)
+})
