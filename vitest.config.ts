@@ -1,9 +1,10 @@
 import { defineConfig } from 'vitest/config'
 import { LongestFirst } from './scripts/testing/order.ts'
 
+const SLOW = 'test/**/*.slow.test.ts'
+
 export default defineConfig({
   test: {
-    globalSetup: ['test/support/global-setup.ts'],
     setupFiles: ['scripts/testing/cpu-time.ts'],
     // These end a test that hangs. A busy machine has taken more than two minutes for one that did not.
     testTimeout: 240_000,
@@ -16,9 +17,10 @@ export default defineConfig({
     maxConcurrency: 2,
     sequence: { sequencer: LongestFirst },
     projects: [
-      { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: ['test/unit/**'], isolate: true } },
+      { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: ['test/unit/**', SLOW], isolate: true } },
       // They leave no state in their process: what they import, a third of their time, is loaded once for many of them.
-      { extends: true, test: { name: 'unit', include: ['test/unit/**/*.test.ts'], isolate: false } },
+      { extends: true, test: { name: 'unit', include: ['test/unit/**/*.test.ts'], exclude: [SLOW], isolate: false } },
+      { extends: true, test: { name: 'slow', include: [SLOW], isolate: true } },
     ],
   },
 })

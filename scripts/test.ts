@@ -1,6 +1,8 @@
 /**
- * `npm test`: the toolbox, the checks of the sources, then every test. Arguments go to vitest: `npm test -- test/unit`.
- * The last line is `N passed, N failed`; the exit code is 0 only where nothing failed and something passed.
+ * Runs a test suite: installs the programs that it needs, checks the sources, and runs vitest.
+ *
+ * `npm test` runs the fast suite, and `npm run test:slow` passes `--slow` for the `*.slow.test.ts` files. Other arguments go to
+ * vitest: `npm run test:slow -- redis`. The last line is `N passed, N failed`. The exit code is 0 if a test passed and none failed.
  */
 import { readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,7 +14,9 @@ import { checkSources } from './testing/checks.ts'
 import { openTestFolder, type TestFolder } from './testing/folder.ts'
 import { markOf, stopLeftovers } from './testing/leftovers.ts'
 import { type Counts, countsOf } from './testing/report.ts'
-import { ensureForTests } from './toolbox/ensure.ts'
+import { ensureForFastTests, ensureForSlowTests } from './toolbox/ensure.ts'
+import { ensureMoto } from './toolbox/moto.ts'
+import { TEMPLATES_VARIABLE } from './toolbox/postgres-template.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 const SLOWEST = join(import.meta.dirname, 'testing', 'slowest.ts')
@@ -20,15 +24,29 @@ const SLOWEST = join(import.meta.dirname, 'testing', 'slowest.ts')
 const stop = new AbortController()
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort())
 
+const isSlow = process.argv[2] === '--slow'
+const vitestArgs = process.argv.slice(isSlow ? 3 : 2)
+const projects = isSlow ? ['slow'] : ['servers', 'unit']
+
 try {
-  await ensureForTests({ progress: say, signal: stop.signal })
-  const checks = await checkSources(ROOT, stop.signal)
+  const startedAt = Date.now()
+  say(isSlow ? 'slow test suite' : 'fast test suite (npm run test:slow runs the other tests)')
+  await (isSlow ? ensureForSlowTests : ensureForFastTests)({ progress: say, signal: stop.signal })
+  // Installed now, so that the download does not count against the timeout of a test.
+  if (isSlow) await ensureMoto()
+  if (!isSlow) say('checking types, style and imports')
+  const checks = isSlow ? [] : await checkSources(ROOT, stop.signal)
   for (const { name, ok, output } of checks) say(`${ok ? 'ok  ' : 'FAIL'} ${name}${ok ? '' : `\n${output}`}`)
-  const tests = await runTests(process.argv.slice(2))
+  const tests = await runTests([...projects.map((name) => `--project=${name}`), ...vitestArgs])
   for (const name of tests.skipped) say(`skipped: ${name}`)
-  const wrong = checks.filter(({ ok }) => !ok).length
-  say(`${tests.passed + checks.length - wrong} passed, ${tests.failed + wrong} failed`)
-  process.exitCode = tests.failed + wrong > 0 ? 1 : 0
+  // With arguments, a filter such as -t may be the reason for a skip.
+  const hasForbiddenSkips = !isSlow && vitestArgs.length === 0 && tests.skipped.length > 0
+  if (hasForbiddenSkips) say('FAIL the fast suite must not skip tests')
+  const failedChecks = checks.filter(({ ok }) => !ok).length
+  const failed = tests.failed + failedChecks + Number(hasForbiddenSkips)
+  say(`finished in ${Math.round((Date.now() - startedAt) / 1000)} s`)
+  say(`${tests.passed + checks.length - failedChecks} passed, ${failed} failed`)
+  process.exitCode = failed > 0 ? 1 : 0
 } catch (error) {
   if (stop.signal.aborted) say('interrupted: everything that was started has ended')
   else say(`${messageOf(error)}${error instanceof HoldfastError ? `\nnext: ${error.next}` : ''}\n0 passed, 1 failed`)
@@ -58,9 +76,15 @@ async function runTests(args: readonly string[]): Promise<Counts> {
   }
 }
 
-function environmentOf({ tests, workflows, compiled }: TestFolder): Record<string, string> {
+function environmentOf({ tests, workflows, compiled, templates }: TestFolder): Record<string, string> {
   // Each command line that a test starts is a Node of its own, and spends half of its time on compiling.
-  return { TMPDIR: tests, HOLDFAST_WORKFLOW_BUNDLE: workflows, NODE_COMPILE_CACHE: compiled, ...markOf(tests) }
+  return {
+    TMPDIR: tests,
+    HOLDFAST_WORKFLOW_BUNDLE: workflows,
+    NODE_COMPILE_CACHE: compiled,
+    [TEMPLATES_VARIABLE]: templates,
+    ...markOf(tests),
+  }
 }
 
 async function vitest(env: Record<string, string>, args: readonly string[]): Promise<number | null> {

@@ -10,6 +10,7 @@ export interface FileTime {
   cpuSeconds: number
 }
 
+/** Number of files to list. HOLDFAST_SLOWEST_FILES overrides it. */
 const SLOWEST = 15
 
 export default class SlowestFiles implements Reporter {
@@ -21,12 +22,12 @@ export default class SlowestFiles implements Reporter {
 
   onTestRunEnd(modules: readonly TestModule[]): void {
     const times = modules.map((module) => ({ file: relative(this.root, module.moduleId), ...timeOf(module) }))
-    process.stdout.write(`${slowest(times).join('\n')}\n\n`)
+    process.stdout.write(`${slowest(times, Number(process.env['HOLDFAST_SLOWEST_FILES'] ?? SLOWEST)).join('\n')}\n\n`)
   }
 }
 
 /** Lines with the slowest files, and with the sums of their folders where there are several. */
-export function slowest(files: readonly FileTime[]): string[] {
+export function slowest(files: readonly FileTime[], count = SLOWEST): string[] {
   const folders = [...Map.groupBy(files, ({ file }) => file.split('/').slice(0, 2).join('/'))].map(([name, members]) => ({
     file: `${name}: ${members.length} ${members.length === 1 ? 'file' : 'files'}`,
     seconds: sum(members.map(({ seconds }) => seconds)),
@@ -35,7 +36,7 @@ export function slowest(files: readonly FileTime[]): string[] {
   return [
     'Slowest test files:',
     '    time      CPU',
-    ...ordered(files).slice(0, SLOWEST).map(line),
+    ...ordered(files).slice(0, count).map(line),
     ...(folders.length > 1 ? ['By folder:', ...ordered(folders).map(line)] : []),
   ]
 }

@@ -4,7 +4,7 @@ import { withLock } from '../lock.mjs'
 import { debianPackages, installDebian, mayInstallDebian } from './debian.ts'
 import { installFalkorDB, mayInstallFalkorDB } from './falkordb-install.ts'
 import { lookUp } from './find.ts'
-import { cacheDir, ENGINES, OPTIONAL, PAIR, type Program } from './programs.ts'
+import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, PAIR, type Program } from './programs.ts'
 import { installReady } from './ready.ts'
 import { installFromReleases, mayUnpackDebian } from './releases.ts'
 
@@ -29,8 +29,17 @@ export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> 
   })
 }
 
-/** All that the tests start. Who cannot install what only the engines need is told how to; tests that need it are skipped. */
-export async function ensureForTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
+/** Installs the programs of `npm test`. That suite skips nothing, so this throws TOOL_MISSING if one cannot be installed. */
+export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
+  await ensureToolbox({ ...options, only: FAST_SUITE })
+  // Either server will do. Vault comes only from conda-forge, which needs a conda client.
+  if (lookUp('vault') || lookUp('bao')) return
+  const install = (program: string) => ensureToolbox({ ...options, only: OPTIONAL.filter(({ name }) => name === program) })
+  await install('vault').catch(() => install('bao'))
+}
+
+/** Installs the programs of `npm run test:slow`. If an engine or another version cannot be installed, its tests are skipped. */
+export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
   const progress = options.progress ?? toStderr
   const beyond = beyondReach(missing(ENGINES))
   for (const { message, next } of beyond.map(byHand)) progress(`${message}; tests that need it are skipped. To have it: ${next}`)

@@ -122,6 +122,13 @@ const FALKORDB: readonly Program[] = ['falkordb-redis-server', 'falkordb-check-r
 /** What the drivers of other engines are tested on. */
 export const ENGINES: readonly Program[] = [...debian(ENGINES_DEBIAN), ...released(ENGINES_RELEASES), ...FALKORDB]
 
+const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
+
+/** The programs that `npm test` needs, apart from a Vault server. All are available ready built. */
+export const FAST_SUITE: readonly Program[] = [...PAIR, ...ENGINES].filter(
+  ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
+)
+
 /** What tests use where it can be had: another S3 server, other versions and other engines. */
 export const OPTIONAL: readonly Program[] = [...ready(OPTIONAL_READY), ...released(OPTIONAL_RELEASES)]
 

@@ -49,12 +49,12 @@ describe('the end of a test run', () => {
     const files = [
       { file: 'test/unit/core/ids.test.ts', seconds: 0.04, cpuSeconds: 0.03 },
       { file: 'test/e2e/cli.test.ts', seconds: 100, cpuSeconds: 70 },
-      { file: 'test/e2e/adopt.test.ts', seconds: 120.5, cpuSeconds: 60 },
+      { file: 'test/e2e/adopt.slow.test.ts', seconds: 120.5, cpuSeconds: 60 },
     ]
     expect(slowest(files)).toEqual([
       'Slowest test files:',
       '    time      CPU',
-      ' 120.5 s   60.0 s  test/e2e/adopt.test.ts',
+      ' 120.5 s   60.0 s  test/e2e/adopt.slow.test.ts',
       ' 100.0 s   70.0 s  test/e2e/cli.test.ts',
       '   0.0 s    0.0 s  test/unit/core/ids.test.ts',
       'By folder:',

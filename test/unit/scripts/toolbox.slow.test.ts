@@ -8,7 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { openRelease } from '../../../scripts/toolbox/debian-release.ts'
-import { ensureForTests } from '../../../scripts/toolbox/ensure.ts'
+import { ensureForFastTests, ensureForSlowTests } from '../../../scripts/toolbox/ensure.ts'
 import { findProgram, lookUp } from '../../../scripts/toolbox/find.ts'
 import { freePort, freePortOn, reservePort } from '../../../scripts/toolbox/ports.ts'
 import { ENGINES, PAIR, pinnedBin, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
@@ -99,7 +99,7 @@ describe('a user who may not install packages', () => {
 
   it('is told what the tests of the engines need, and how to have it; the other tests run', async () => {
     have(PROGRAMS.filter(({ name }) => !['redis-cli', 'falkordb-check-rdb', 'postgres-18'].includes(name)))
-    await ensureForTests({ progress })
+    await ensureForSlowTests({ progress })
     expect(lines).toEqual([
       expect.stringMatching(/: redis-cli; .*skipped.*apt-get install --no-install-recommends redis-tools$/),
       expect.stringMatching(/Debian on an x86-64 processor: falkordb-check-rdb; .*skipped/),
@@ -107,9 +107,20 @@ describe('a user who may not install packages', () => {
     ])
   })
 
+  it('cannot run the fast suite without an engine, because that suite skips nothing', async () => {
+    have(PROGRAMS.filter(({ name }) => name !== 'redis-cli'))
+    await expect(ensureForFastTests({ progress })).rejects.toMatchObject({ next: expect.stringContaining('redis-tools') })
+  })
+
+  it('can run the fast suite without the programs of the slow suite', async () => {
+    have(PROGRAMS.filter(({ name }) => !['versitygw', 'postgres-18', 'promtool', 'vault'].includes(name)))
+    await ensureForFastTests({ progress })
+    expect(lines).toEqual([])
+  })
+
   it('is refused the tests where a program of the pair is missing', async () => {
     have([...PAIR, ...ENGINES].filter(({ name }) => name !== 'zstd'))
-    await expect(ensureForTests({ progress })).rejects.toMatchObject({ code: 'TOOL_MISSING', next: expect.stringContaining('zstd') })
+    await expect(ensureForSlowTests({ progress })).rejects.toMatchObject({ code: 'TOOL_MISSING', next: expect.stringContaining('zstd') })
   })
 })
 

@@ -1,0 +1,23 @@
+/** The store conformance suite on each S3 server that is installed. */
+import { lookUp } from '../../scripts/toolbox/find.ts'
+import { startS3 } from '../../scripts/toolbox/s3.ts'
+import { createS3Store } from '../../src/storage/s3.ts'
+import { storeConformance, type StoreUnderTest } from './store.ts'
+
+async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {
+  const server = await startS3({ program })
+  await server.createBucket('backups')
+  const { endpoint, caFile, accessKeyId, secretAccessKey } = server
+  const store = createS3Store({
+    bucket: 'backups',
+    region: 'us-east-1',
+    endpoint,
+    caFile,
+    prefix: 'some/prefix',
+    credentials: { accessKeyId, secretAccessKey },
+  })
+  return { store, stop: server.stop }
+}
+
+for (const program of (['versitygw', 'weed'] as const).filter(lookUp))
+  storeConformance(`s3 over TLS (${program})`, () => s3(program), { keepsChecksum: true, strict: program === 'versitygw' })
