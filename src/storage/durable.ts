@@ -34,6 +34,7 @@ export async function writeDurably(path: string, text: string, mode = 0o600): Pr
 export async function renameDurably(from: string, to: string): Promise<void> {
   await rename(from, to)
   await syncFolder(dirname(to))
+  if (dirname(from) !== dirname(to)) await syncFolder(dirname(from))
 }
 
 export async function removeDurably(path: string): Promise<void> {

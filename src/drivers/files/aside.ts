@@ -1,6 +1,6 @@
 /** What will take the place: the point, filled in beside it on the same file system and compared with its index. */
-import { rename } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
+import { renameDurably } from '../../storage/durable.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { RestoreChoice } from '../driver.ts'
 import type { Entry } from './entries.ts'
@@ -62,7 +62,7 @@ export async function removeAside(place: Place, id: string): Promise<void> {
   const dir = asideOf(place, id)
   const swapping = await readSwapping(dir)
   if (swapping?.how === 'rename' && !place.stat)
-    await rename(swapping.kept, place.root).catch((error: NodeJS.ErrnoException) => {
+    await renameDurably(swapping.kept, place.root).catch((error: NodeJS.ErrnoException) => {
       if (error.code !== 'ENOENT') throw error
     })
   await removeScratch(dir)

@@ -1,9 +1,11 @@
 /** Puts in its place what was filled in beside it: by one rename, or file by file. What happened before a kill is found again. */
-import { lstat, mkdir, rename, stat } from 'node:fs/promises'
+import { lstat, mkdir, stat } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { shellWord } from '../../core/shell.ts'
+import { renameDurably } from '../../storage/durable.ts'
+import { syncFileSystem } from '../common/sync-file-system.ts'
 import type { DriverContext, Filling, RestoreChoice, Swapped } from '../driver.ts'
 import { madeAgain } from './aside.ts'
 import { requireFolder } from './confirm.ts'
@@ -56,6 +58,8 @@ export async function swapIn(goal: Goal, manifest: Manifest, { confirm, token }:
     await requireFolder(place, manifest, confirm)
     await requireToken(dir, token)
     swapping = { ...(await wayOf(goal, place, dir, choice)), confirmed: confirm }
+    // The staged files must be on disk before they replace anything.
+    await syncFileSystem(dir)
     await writeSwapping(dir, swapping)
   }
   await requireToken(dir, token)
@@ -112,9 +116,9 @@ async function renameWhole({ root }: Place, dir: string, { kept, confirmed }: Sw
       object: root,
       next: `compare ${root}, ${kept} and ${dir} before you start again`,
     })
-  if (old) await rename(root, kept)
+  if (old) await renameDurably(root, kept)
   else if (confirmed.endsWith(ABSENT)) await makeNote(kept, run)
-  await rename(treeIn(dir), root)
+  await renameDurably(treeIn(dir), root)
 }
 
 async function renameEach(
@@ -146,6 +150,7 @@ async function renameEach(
     })
   })
   if (comparing.picks.whole && modeOf(choice) !== 'upsert') await dressRoot(goal.root, dir)
+  await syncFileSystem(goal.root)
   await makeNote(kept, run)
 }
 

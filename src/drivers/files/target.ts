@@ -1,11 +1,12 @@
 /** The folder that a restore goes into: which one it is, beyond doubt, and where what is needed meanwhile stands beside it. */
 import { randomUUID } from 'node:crypto'
 import { constants, type BigIntStats } from 'node:fs'
-import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { stamp } from '../../core/ids.ts'
+import { syncFolder, writeDurably, writeSynced } from '../../storage/durable.ts'
 import { ownName } from './selection.ts'
 
 export interface Place {
@@ -87,7 +88,9 @@ const NOTE = '.holdfast-kept'
 /** Says in the folder of what was replaced which run did it: a second try finds it done. */
 export async function makeNote(kept: string, run: string): Promise<void> {
   await mkdir(kept, { recursive: true, mode: 0o700 })
-  await writeFile(join(kept, NOTE), run)
+  await writeSynced(join(kept, NOTE), run, 0o644)
+  await syncFolder(kept)
+  await syncFolder(dirname(kept))
 }
 
 /** What a restore replaced that has happened already: the very folder that was confirmed, or what bears the note of this run. */
@@ -126,8 +129,7 @@ export async function writeToken(aside: string): Promise<string> {
 export const readToken = (aside: string): Promise<string | undefined> => readFile(join(aside, TOKEN), 'utf8').catch(() => undefined)
 
 export async function writeSwapping(aside: string, swapping: Swapping): Promise<void> {
-  await writeFile(join(aside, `${SWAPPING}.new`), JSON.stringify(swapping))
-  await rename(join(aside, `${SWAPPING}.new`), join(aside, SWAPPING))
+  await writeDurably(join(aside, SWAPPING), JSON.stringify(swapping))
 }
 
 export async function readSwapping(aside: string): Promise<Swapping | undefined> {

@@ -1,7 +1,9 @@
 /** What a filled copy needs to become the server: the configuration of its place, and for one start the settings of its recovery. */
-import { chmod, readFile, rm, writeFile } from 'node:fs/promises'
+import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
+import { renameDurably, writeSynced } from '../../storage/durable.ts'
+import { syncFileSystem } from '../common/sync-file-system.ts'
 import { giveTo, postgresUser } from '../postgres-common/folder.ts'
 import { statOf } from './live-place.ts'
 import { recoverySettings, type Stop, type TargetTimeline } from './quarantine.ts'
@@ -30,7 +32,7 @@ export async function settle(dir: string, live: string, recovery: Recovery, osUs
   const before = (await statOf(join(live, AUTO))) ? join(live, AUTO) : join(dir, RESTORED_SETTINGS)
   await write(data, `${withoutRecovery(await readFile(before, 'utf8'))}${blockOf(recovery)}`, osUser)
   // The copy was made without waiting for the disk.
-  await run({ program: 'sync', args: ['--file-system', data] })
+  await syncFileSystem(data)
 }
 
 /** After the recovery: as if it had never been told. */
@@ -41,10 +43,13 @@ export async function forgetRecovery(dataDir: string, osUser: string | undefined
 
 async function write(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
   const file = join(dataDir, AUTO)
-  await writeFile(file, text)
-  await chmod(file, 0o600)
+  // The file gets its owner before its name, so that PostgreSQL can read it after a crash at any step.
+  const staged = `${file}.new`
+  await rm(staged, { force: true })
+  await writeSynced(staged, text, 0o600, 'wx')
   const user = postgresUser(osUser)
-  if (user) await giveTo(user, file)
+  if (user) await giveTo(user, staged)
+  await renameDurably(staged, file)
 }
 
 /** Ours, what pgBackRest adds for a restore, and targets of an earlier one that somebody forgot. */

@@ -2,10 +2,11 @@
  * A restore in the place of the cluster, or onto a host that has none: filled and compared beside its data directory, then
  * swapped by two renames. The server itself ends the recovery, so that its new timeline is archived from the beginning.
  */
-import { mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
+import { mkdir, readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
+import { writeDurably } from '../../storage/durable.ts'
 import { parseLsn, segmentName, segmentOf } from '../../core/wal.ts'
 import { shellWord } from '../../core/shell.ts'
 import { requireConfirmed } from '../common/confirm.ts'
@@ -130,7 +131,7 @@ async function restoreAside(
     const fromArchive = guarded(engine.restoreCommand({ dataDir, workDir: join(dir, 'engine') }), ownWal)
     const restoreCommand = guard(fromArchive, { elsewhere: true })
     await settle(dir, dataDir, { stop, timeline, restoreCommand }, osUser)
-    await writeFile(join(dir, ENDING_FILE), JSON.stringify(ending))
+    await writeDurably(join(dir, ENDING_FILE), JSON.stringify(ending))
     return { database: dataDir, oid: `${basename(dir)}/${(await stat(join(dir, 'data'))).ino}`, bytes: restored.bytes }
   } catch (error) {
     await destroyInstance(dir).catch(() => {})

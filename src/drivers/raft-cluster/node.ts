@@ -72,10 +72,14 @@ export async function readOn(node: Node, path: string, signal?: AbortSignal): Pr
 /** Whole, or as it was. */
 export async function writeOn(node: Node, path: string, text: string, signal?: AbortSignal): Promise<void> {
   const word = shellWord(path)
-  await doOn(node, `mkdir -p ${shellWord(dirname(path))}; cat > ${word}.new; sync -f ${word}.new; mv -f ${word}.new ${word}`, {
-    stdin: text,
-    signal,
-  })
+  await doOn(
+    node,
+    `mkdir -p ${shellWord(dirname(path))}; cat > ${word}.new; sync -f ${word}.new; mv -f ${word}.new ${word}; sync -f ${word}`,
+    {
+      stdin: text,
+      signal,
+    },
+  )
 }
 
 /** Beside dataDir, on its file system: `<dataDir>.<what>`. */

@@ -70,7 +70,7 @@ export async function swap(origin: Origin, manifest: Manifest, wanted: Swap, con
     })
   }
   await writeOn(first, join(keptOf(first, note), DONE), note.made)
-  await doOn(first, line('rm', '-f', '--', noteOf(first)))
+  await removeNote(first)
   return report(origin, manifest, first, note)
 }
 
@@ -92,7 +92,11 @@ async function replace(origin: Origin, manifest: Manifest, { first, filled, note
   const take = partsOf(origin).map(
     (part) => `if [ -e ${line(join(filled, part))} ]; then ${line('mv', '-T', join(filled, part), join(first.dataDir, part))}; fi`,
   )
-  await doOn(first, `${line('mkdir', '-p', first.dataDir)}; ${take.join('; ')}; ${line('rm', '-rf', '--', filled)}`, { signal })
+  await doOn(
+    first,
+    `${line('mkdir', '-p', first.dataDir)}; ${take.join('; ')}; ${syncScript(first.dataDir)}; ${line('rm', '-rf', '--', filled)}`,
+    { signal },
+  )
   await requireCleared(origin, first, signal)
   await markRestored(origin, manifest, signal)
   context?.onProgress({ phase: `start ${first.name}` })
@@ -107,7 +111,11 @@ async function moveAside(origin: Origin, node: Node, note: Note, signal: AbortSi
     (part) => `if [ -e ${line(join(node.dataDir, part))} ]; then ${line('mv', '-T', join(node.dataDir, part), join(kept, part))}; fi`,
   )
   const moved = line(join(kept, MOVED))
-  await doOn(node, `${line('mkdir', '-p', kept)}; if [ ! -e ${moved} ]; then ${moves.join('; ')}; touch ${moved}; fi`, { signal })
+  await doOn(
+    node,
+    `${line('mkdir', '-p', kept)}; if [ ! -e ${moved} ]; then ${moves.join('; ')}; ${syncScript(kept)}; touch ${moved}; fi; ${syncScript(kept)}`,
+    { signal },
+  )
 }
 
 /** The folders that are a node's state. */
@@ -136,7 +144,7 @@ export async function putBack(origin: Origin): Promise<void> {
     await stopAll(config)
     for (const node of nodesOf(config)) await moveBack(origin, node, note)
     for (const node of nodesOf(config)) await startNode(node)
-    await doOn(first, line('rm', '-f', '--', noteOf(first)))
+    await removeNote(first)
   }
 }
 
@@ -157,8 +165,15 @@ async function moveBack(origin: Origin, node: Node, note: Note): Promise<void> {
   )
   await doOn(
     node,
-    `if [ -d ${line(kept)} ]; then if [ -e ${moved} ]; then ${removeNew}; rm -f ${moved}; fi; ${bring}; ${line('rmdir', kept)}; fi`,
+    `if [ -d ${line(kept)} ]; then if [ -e ${moved} ]; then ${removeNew}; ${syncScript(kept)}; rm -f ${moved}; ${syncScript(kept)}; fi; ${bring}; ${syncScript(kept)}; ${line('rmdir', kept)}; fi`,
   )
+}
+
+/** Shell command that makes the preceding renames durable. The nodes are remote, so src/storage/durable.ts cannot be used. */
+const syncScript = (folder: string): string => line('sync', '-f', folder)
+
+async function removeNote(node: Node): Promise<void> {
+  await doOn(node, `${line('rm', '-f', '--', noteOf(node))}; ${syncScript(dirname(noteOf(node)))}`)
 }
 
 async function noteOn(node: Node): Promise<Note | undefined> {

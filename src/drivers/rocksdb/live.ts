@@ -4,12 +4,13 @@ import { basename, dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../common/confirm.ts'
+import { syncFileSystem } from '../common/sync-file-system.ts'
 import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { filesOf } from './files.ts'
 import { requireClosed } from './holders.ts'
 import { statOf } from './places.ts'
-import { fillFolder, requireSpace, settle } from './restore.ts'
+import { fillFolder, requireSpace } from './restore.ts'
 import { putBack, swap } from './swap.ts'
 import { folderAssertions } from './verify.ts'
 
@@ -75,7 +76,7 @@ async function restoreAside(
     await fillFolder(folder, context, manifest, source)
     await requireEqual(config, context, manifest, folder)
     await giveAsBefore(path, folder)
-    await settle(folder)
+    await syncFileSystem(folder)
     return { database: path, oid: `${basename(folder)}/${(await stat(folder)).ino}`, bytes: manifest.sizeBytes }
   } catch (error) {
     await rm(folder, { recursive: true, force: true })

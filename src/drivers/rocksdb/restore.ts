@@ -1,12 +1,13 @@
 /** A copy of a recovery point in a folder: a private scratch one, or one that the operator named. */
-import { mkdir, readdir, rename, rm, statfs, writeFile, readFile } from 'node:fs/promises'
+import { mkdir, readdir, rm, statfs, writeFile, readFile } from 'node:fs/promises'
 import { basename, dirname, join, normalize } from 'node:path'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import { run } from '../../process/run.ts'
 import { shellWord } from '../../core/shell.ts'
+import { renameDurably } from '../../storage/durable.ts'
 import { inOrder } from '../common/in-order.ts'
+import { syncFileSystem } from '../common/sync-file-system.ts'
 import type { ArtifactSource, DriverContext, Restored, RestoreChoice } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { copyIn, exists, makeScratch, removeScratch, statOf } from './places.ts'
@@ -26,8 +27,8 @@ export async function restore(
     const copy = into === undefined ? copyIn(dir) : await besides(dir, into)
     await fillFolder(copy, context, manifest, source)
     if (into !== undefined) {
-      await settle(copy)
-      await rename(copy, into)
+      await syncFileSystem(copy)
+      await renameDurably(copy, into)
     }
     const place = into ?? copy
     const connect = `${config.programs.ldb} --db=${shellWord(place)} scan --max_keys=10`
@@ -66,11 +67,6 @@ function inside(part: string): string {
   const name = normalize(part)
   if (!name.startsWith('/') && !name.startsWith('..')) return name
   throw new HoldfastError('INTEGRITY', `the part ${part} is outside the folder`, { object: part })
-}
-
-/** On the disk, before anybody relies on it. */
-export async function settle(folder: string): Promise<void> {
-  await run({ program: 'sync', args: ['-f', folder] })
 }
 
 /** Where the folder is, or will be. */

@@ -2,13 +2,14 @@
  * Two renames put a copy in the place of a store. Between them there is none: what is under way stands in a file beside
  * it, so that a second try goes on where a killed one stopped, and an undo puts the old one back and starts its program.
  */
-import { readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { stamp } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
 import { shellWord } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
+import { readJson, removeDurably, renameDurably, writeDurably } from '../../storage/durable.ts'
 import type { Swapped } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 import { holdersOf, requireClosed } from './holders.ts'
@@ -46,12 +47,12 @@ export async function swap(place: Place, wanted: Swap): Promise<Swapped> {
       next: 'start the restore again',
     })
   const kept = under?.kept ?? `${path}_pre_restore_${stamp(new Date()).slice(0, 15).replace('T', '_')}`
-  await writeFile(noteOf(path), JSON.stringify({ kept } satisfies Under), { mode: 0o600 })
+  await writeDurably(noteOf(path), JSON.stringify({ kept } satisfies Under))
   try {
     if (place.service) await call(place.service.stop, signal)
     await (place.service ? awaitClosed(path, signal) : requireClosed(path, CLOSE))
     if (await exists(path)) await setAside(path, kept)
-    await rename(aside, path)
+    await renameDurably(aside, path)
   } catch (error) {
     await putBack(place).catch((second: unknown) => {
       throw new HoldfastError('PROCESS_FAILED', `${messageOf(error)}; putting the old store back failed, too: ${messageOf(second)}`, {
@@ -80,8 +81,8 @@ async function requireSame(path: string, { kept }: Under, { confirmed }: Swap): 
 
 /** Somebody may have opened it since it was looked at: what that program writes would go to the old one unseen. */
 async function setAside(path: string, kept: string): Promise<void> {
-  await rename(path, kept)
-  if ((await holdersOf(kept)).length > 0) await rename(kept, path)
+  await renameDurably(path, kept)
+  if ((await holdersOf(kept)).length > 0) await renameDurably(kept, path)
   await requireClosed(path, CLOSE)
 }
 
@@ -102,7 +103,7 @@ async function finish(place: Place, confirm: string): Promise<Swapped> {
   const { path, service } = place
   const kept = await keptOf(path, confirm)
   const problem = service && (await begun(path)) ? await startProblem(service.start) : undefined
-  await rm(noteOf(path), { force: true })
+  await removeDurably(noteOf(path))
   return {
     database: path,
     ...(kept && { keptAs: kept }),
@@ -134,9 +135,9 @@ export async function putBack(place: Place): Promise<void> {
   const { path } = place
   const under = await begun(path)
   if (!under) return
-  if (!(await exists(path)) && (await exists(under.kept))) await rename(under.kept, path)
+  if (!(await exists(path)) && (await exists(under.kept))) await renameDurably(under.kept, path)
   const problem = place.service && (await startProblem(place.service.start))
-  await rm(noteOf(path), { force: true })
+  await removeDurably(noteOf(path))
   if (problem !== undefined)
     throw new HoldfastError('PROCESS_FAILED', `Cannot start the program that uses ${path} again: ${problem}`, {
       object: path,
@@ -146,10 +147,7 @@ export async function putBack(place: Place): Promise<void> {
 
 const noteOf = (path: string): string => `${path}.restore-under-way`
 
-async function begun(path: string): Promise<Under | undefined> {
-  if (!(await exists(noteOf(path)))) return undefined
-  return JSON.parse(await readFile(noteOf(path), 'utf8')) as Under
-}
+const begun = (path: string): Promise<Under | undefined> => readJson<Under>(noteOf(path))
 
 async function call([program = '', ...args]: readonly string[], signal?: AbortSignal): Promise<void> {
   await run({ program, args }, { timeoutMs: LONGEST_MS, ...(signal && { signal }) })

@@ -2,12 +2,13 @@
  * The Vault that restores are proved on. It takes over the seal, the tokens and the name of the source, so that it is
  * opened with the keys of the source, for as long as it is looked at, and sealed again whatever happened.
  */
-import { readFile, writeFile } from 'node:fs/promises'
+import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { happens } from '../../process/wait.ts'
+import { writeDurably } from '../../storage/durable.ts'
 import { removeOwnFolder } from '../common/own-folder.ts'
 import { SNAPSHOT } from './capture.ts'
 import { leaderOf, sealStatus } from './facts.ts'
@@ -25,7 +26,7 @@ export interface Note {
 const noteIn = (dir: string): string => join(dir, 'vault.json')
 
 export async function writeNote(dir: string, note: Note): Promise<void> {
-  await writeFile(noteIn(dir), JSON.stringify(note), { mode: 0o600 })
+  await writeDurably(noteIn(dir), JSON.stringify(note))
 }
 
 export async function readNote(dir: string): Promise<Note | undefined> {

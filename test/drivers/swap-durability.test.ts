@@ -1,0 +1,40 @@
+/** The order of fsync calls in a swap, which decides what a power loss can leave behind. */
+import { existsSync, readlinkSync } from 'node:fs'
+import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join, relative } from 'node:path'
+import { afterEach, beforeEach, expect, it, vi } from 'vitest'
+import { writeSwapping } from '../../src/drivers/files/target.ts'
+import { swap } from '../../src/drivers/rocksdb/swap.ts'
+import { writeNote } from '../../src/drivers/vault/scratch.ts'
+
+let dir: string
+/** Each synced path, and which of the folders `store` and `staged` existed at that time. */
+let syncs: string[]
+beforeEach(async () => {
+  dir = await realpath(await mkdtemp(join(tmpdir(), 'hfd-')))
+  syncs = []
+  const handle = await open(dir)
+  vi.spyOn(Object.getPrototypeOf(handle) as FileHandle, 'sync').mockImplementation(async function (this: FileHandle) {
+    const existing = ['store', 'staged'].filter((name) => existsSync(join(dir, name)))
+    syncs.push(`${relative(dir, readlinkSync(`/proc/self/fd/${this.fd}`)) || '.'} [${existing}]`)
+  })
+  await handle.close()
+})
+afterEach(async () => {
+  vi.restoreAllMocks()
+  await rm(dir, { recursive: true })
+})
+
+it('syncs the journal of a RocksDB swap before the first rename, and each rename before the next step', async () => {
+  for (const name of ['store', 'staged']) await mkdir(join(dir, name))
+  const made = `staged/${(await stat(join(dir, 'staged'))).ino}`
+  await swap({ path: join(dir, 'store') }, { confirm: '', made, confirmed: async () => {} })
+  expect(syncs).toEqual(['store.restore-under-way.new [store,staged]', '. [store,staged]', '. [staged]', '. [store]', '. [store]'])
+})
+
+it('syncs the journals of the files and Vault drivers', async () => {
+  await writeSwapping(dir, { how: 'rename', kept: 'kept', confirmed: '' })
+  await writeNote(dir, {})
+  expect(syncs).toEqual(['swapping.json.new []', '. []', 'vault.json.new []', '. []'])
+})
