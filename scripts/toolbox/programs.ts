@@ -76,6 +76,8 @@ const OPTIONAL_RELEASES = {
   'pgbackrest-newest': ['forky', 'pgbackrest', 'usr/bin/pgbackrest'],
   // It has post-quantum keys.
   'age-1.3': ['forky', 'age', 'usr/bin/age'],
+  // Its checkpoints from a secondary instance omit the WAL, unlike those of 7.8.
+  'ldb-9': ['trixie', 'rocksdb-tools', 'usr/bin/ldb'],
   'valkey-8': ['trixie', 'valkey-server', 'usr/bin/valkey-server'],
   'valkey-server': ['forky', 'valkey-server', 'usr/bin/valkey-server'],
   'valkey-cli': ['forky', 'valkey-server', 'usr/bin/valkey-cli'],

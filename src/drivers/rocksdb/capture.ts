@@ -34,15 +34,21 @@ export async function capture(
   )
   return {
     artifacts,
-    consistency: { time: String(snapshot?.['at']), snapshot: id },
+    consistency: {
+      time: String(snapshot?.['at']),
+      snapshot: id,
+      ...(snapshot?.['walDir'] !== undefined && { walDir: String(snapshot['walDir']) }),
+    },
     inventory: { ...wholeOf(artifacts), ...opened.inventory },
     ...(Object.keys(opened.inventory).length > 0 && { counts: { keys: sumFacts(opened.inventory, 'column family ', 'estimated keys') } }),
     sizeBytes: totalBytes,
     storedBytes: artifacts.filter(({ key }) => !stored.keys.has(key)).reduce((sum, artifact) => sum + artifact.storedBytes, 0),
     fileCount: files.length,
-    warnings: opened.warnings,
+    warnings: [...opened.warnings, ...(snapshot?.['uncompared'] === true && config.openCheck === 'ldb' ? [UNCOMPARED] : [])],
   }
 }
+
+const UNCOMPARED = 'the checkpoint was not compared with the source, which was flushed or compacted during every attempt to read it'
 
 interface Stored {
   byContent: Map<string, Artifact>

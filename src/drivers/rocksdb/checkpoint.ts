@@ -11,6 +11,8 @@ import { filesOf, noFolder } from './files.ts'
 import { holdersOf } from './holders.ts'
 import { ldb, saidBy } from './ldb.ts'
 import { exists, pointFolder, shareFiles, statOf } from './places.ts'
+import { countUnflushed, requireUnflushed, type UnflushedWrites } from './unflushed.ts'
+import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 
 export interface Origin {
   config: RocksdbSourceConfig
@@ -25,6 +27,8 @@ export async function makeCheckpoint(origin: Origin, context: DriverContext, { i
   context.onProgress({ phase: 'checkpoint' })
   const folder = pointFolder(origin.config, origin.source, id)
   const whole = join(folder, 'whole')
+  const walDir = await separateWalDir(origin.config.path)
+  const snapshot = { checkpoint: whole, ...(walDir !== undefined && { walDir }) }
   if (!(await exists(whole))) {
     const making = join(folder, `making-${attempt}`)
     await rm(making, { recursive: true, force: true })
@@ -34,16 +38,22 @@ export async function makeCheckpoint(origin: Origin, context: DriverContext, { i
     await rename(making, whole).catch((error: NodeJS.ErrnoException) => {
       if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
     })
-    return { checkpoint: whole, ...at }
+    return { ...snapshot, ...at }
   }
-  return { checkpoint: whole, at: (await stat(whole)).mtime.toISOString() }
+  return { ...snapshot, at: (await stat(whole)).mtime.toISOString() }
 }
 
-async function fill(origin: Origin, context: DriverContext, into: string, kind: PointKind): Promise<{ at: string; asItIs?: true }> {
+async function fill(
+  origin: Origin,
+  context: DriverContext,
+  into: string,
+  kind: PointKind,
+): Promise<{ at: string; asItIs?: true; uncompared?: true }> {
   const { config } = origin
   const at = new Date().toISOString()
   try {
-    await (config.checkpoint ? byOwnCall(config.checkpoint.command, config, context, into) : byLdb(origin, context, into))
+    if (!config.checkpoint) return (await byLdb(origin, context, into)).compared ? { at } : { at, uncompared: true }
+    await byOwnCall(config.checkpoint.command, config, context, into)
     return { at }
   } catch (error) {
     // What a restore is about to replace may be broken: then its files are kept as they are, where nobody writes to them.
@@ -53,16 +63,37 @@ async function fill(origin: Origin, context: DriverContext, into: string, kind: 
   }
 }
 
-async function byOwnCall(
-  command: readonly string[],
-  { path }: RocksdbSourceConfig,
-  { signal }: DriverContext,
-  into: string,
-): Promise<void> {
+async function byOwnCall(command: readonly string[], config: RocksdbSourceConfig, { signal }: DriverContext, into: string): Promise<void> {
+  const { path } = config
+  const baseline = await readBaseline(config, signal)
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', path).replaceAll('{checkpoint}', into))
   await run({ program, args }, { signal })
   if (!(await exists(join(into, 'CURRENT')))) throw noFolder(into)
+  await copyOptions(into, into)
+  // The store's own checkpoint usually flushes, which changes the MANIFEST and moves the counted writes into SST files.
+  if (baseline && baseline.manifest === (await manifestState(path)))
+    await requireUnflushed({ program: config.programs.ldb, db: into, signal }, path, baseline.writes)
 }
+
+/** The state of the source before a checkpoint. The counts are valid as long as `manifest` is the current `manifestState`. */
+interface Baseline {
+  manifest: string | undefined
+  writes: UnflushedWrites
+}
+
+/** Undefined if `ldb` cannot read the source: it has its own comparator, or a compaction deleted a file while it was opened. */
+async function readBaseline({ path, programs, openCheck }: RocksdbSourceConfig, signal: AbortSignal): Promise<Baseline | undefined> {
+  if (openCheck !== 'ldb') return undefined
+  try {
+    return { manifest: await manifestState(path), writes: await countUnflushed({ program: programs.ldb, db: path, signal }) }
+  } catch (error) {
+    if (error instanceof HoldfastError && ['INTEGRITY', 'SOURCE_UNFIT'].includes(error.code)) return undefined
+    throw error
+  }
+}
+
+/** Attempts to compare with a source that flushes often. After that, a consistent checkpoint is accepted with a warning. */
+const COMPARISON_ATTEMPTS = 3
 
 /**
  * ldb reads the manifest, then links what that names, and nothing holds the store back in between: a flush there removes
@@ -70,27 +101,41 @@ async function byOwnCall(
  * The store writes every flush and compaction into its manifest before it removes anything: where that is the same
  * before and after, there was none.
  */
-async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, into: string): Promise<void> {
+async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, into: string): Promise<{ compared: boolean }> {
   const { path, programs } = config
+  await requireWalDir(path)
+  let compared = false
+  let attempts = 0
   const secondary = `${into}-secondary`
   const steady = async (): Promise<boolean> => {
     await Promise.all([into, `${into}.tmp`, secondary].map((folder) => rm(folder, { recursive: true, force: true })))
+    const baseline = await readBaseline(config, signal)
     const before = await manifestState(path)
     const made = await ldb({ program: programs.ldb, db: path, signal }, [
       `--secondary_path=${secondary}`,
       'checkpoint',
       `--checkpoint_dir=${into}`,
     ])
+    if (made.exitCode === 0) {
+      // A checkpoint from a secondary instance has no OPTIONS file, and in RocksDB 9 no WAL either.
+      await copyWal(path, into)
+      await copyOptions(path, into)
+    }
     const unmoved = before !== undefined && before === (await manifestState(path))
     if (unmoved && made.exitCode !== 0)
       throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: ldb made no checkpoint: ${saidBy(made)}`, {
         object: path,
         next: "if the store has its own comparator or merge operator, set checkpoint.command to the store's own command",
       })
-    return unmoved
+    if (!unmoved) return false
+    if (!baseline || baseline.manifest !== before) return config.openCheck !== 'ldb' || ++attempts >= COMPARISON_ATTEMPTS
+    await requireUnflushed({ program: programs.ldb, db: into, signal }, path, baseline.writes)
+    compared = true
+    return true
   }
   try {
     await until(steady, { timeoutMs: steadyMs, everyMs: 200, what: `a moment in which ${path} neither flushes nor compacts`, signal })
+    return { compared }
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
     throw new HoldfastError(
@@ -123,4 +168,6 @@ async function asItIs(path: string, into: string): Promise<void> {
   await rm(into, { recursive: true, force: true })
   const names = (await filesOf(path)).map(({ name }) => name).filter((name) => !OF_THE_OPENER.test(name))
   await shareFiles(names, path, into)
+  await copyWal(path, into)
+  await copyOptions(path, into)
 }

@@ -31,8 +31,11 @@ export async function columnFamiliesOf(on: Ldb): Promise<string[]> {
 }
 
 /** As the engine counts: by files, with what was overwritten or deleted. The same files give the same number. */
-export async function estimatedKeys(on: Ldb, columnFamily: string): Promise<number> {
-  const answer = await ldb(on, [`--column_family=${columnFamily}`, 'get_property', 'rocksdb.estimate-num-keys'])
+export const estimatedKeys = (on: Ldb, columnFamily: string): Promise<number> => numericProperty(on, columnFamily, 'estimate-num-keys')
+
+/** Reads the property `rocksdb.<name>` in read-only mode. Throws INTEGRITY if `ldb` cannot open the database. */
+export async function numericProperty(on: Ldb, columnFamily: string, name: string): Promise<number> {
+  const answer = await ldb(on, [`--column_family=${columnFamily}`, 'get_property', `rocksdb.${name}`])
   const found = /: (\d+)\s*$/.exec(answer.stdout)?.[1]
   if (answer.exitCode === 0 && found !== undefined) return Number(found)
   throw notOpened(on, answer)

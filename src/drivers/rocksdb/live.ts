@@ -13,6 +13,7 @@ import { statOf } from './places.ts'
 import { fillFolder, requireSpace } from './restore.ts'
 import { putBack, swap } from './swap.ts'
 import { folderAssertions } from './verify.ts'
+import { separateWalDir } from './wal.ts'
 
 export function createLive(config: RocksdbSourceConfig): LiveRestore {
   const { path, service, applications } = config
@@ -20,6 +21,7 @@ export function createLive(config: RocksdbSourceConfig): LiveRestore {
     fingerprint: () => fingerprintOf(path),
     async check(manifest, confirm, choice) {
       refuseElsewhere(choice)
+      await refuseSeparateWal(path, manifest)
       await requireStore(path, manifest, confirm)
       await requireSpace(dirname(path), manifest.sizeBytes)
       // Both are stopped later, right before it is swapped.
@@ -58,6 +60,17 @@ function refuseElsewhere(choice: RestoreChoice | undefined): void {
   throw new HoldfastError('INPUT_INVALID', '--into cannot be combined with --in-place: it restores to a new folder', {
     object: 'into',
     next: 'leave --in-place and --confirm out',
+  })
+}
+
+/** The application would ignore the restored WAL files, and replay the newer files in its `wal_dir` over the restored data. */
+async function refuseSeparateWal(path: string, { source, id, consistency }: Manifest): Promise<void> {
+  // If the store is lost, only the recovery point knows the setting.
+  const walDir = (await statOf(join(path, 'CURRENT'))) ? await separateWalDir(path) : consistency['walDir']
+  if (walDir === undefined) return
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${path} in place: the store keeps its WAL in the separate folder ${walDir}`, {
+    object: path,
+    next: `run holdfast restore ${source} ${id} --into ${path}.restored and stop the application. Then move ${path} and the contents of ${walDir} away, rename the restored folder to ${path}, and move its *.log files to ${walDir}`,
   })
 }
 

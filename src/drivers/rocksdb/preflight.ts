@@ -8,6 +8,7 @@ import { bytesOfAll, filesOf } from './files.ts'
 import { columnFamiliesOf, type Ldb, ldbVersion, OWN_PROGRAM } from './ldb.ts'
 import { exists, statOf } from './places.ts'
 import { storeVersion } from './store-version.ts'
+import { readOption } from './wal.ts'
 
 type Finding = Preflight['findings'][number]
 
@@ -21,11 +22,34 @@ export async function preflight(config: RocksdbSourceConfig, { signal, onProgres
       next: 'correct path or host of the source; if the store is lost: holdfast restore <source> --in-place --no-safety-backup',
     })
   const own = await storeVersion(config, signal)
+  const rocksdb = await readOption(path, 'rocksdb_version')
   return {
     versions: { ...own.versions, ldb: version },
     estimateBytes: await bytesNow(path),
-    findings: [await opens({ program: programs.ldb, db: path, signal }, config), ...(await placeFindings(config)), ...own.findings],
+    findings: [
+      await opens({ program: programs.ldb, db: path, signal }, config),
+      ...versionFindings(config, rocksdb, version),
+      ...(await placeFindings(config)),
+      ...own.findings,
+    ],
   }
+}
+
+/** An older `ldb` may not know the file formats and options of the store. Patch releases do not change them. */
+function versionFindings({ checkpoint, openCheck }: RocksdbSourceConfig, store: string | undefined, ldb: string): Finding[] {
+  const usesLdb = !checkpoint || openCheck === 'ldb'
+  if (store === undefined || !usesLdb) return []
+  const series = (version: string) => version.split('.').slice(0, 2).join('.')
+  const ok = series(ldb).localeCompare(series(store), 'en', { numeric: true }) >= 0
+  return [
+    {
+      name: 'ldb version',
+      ok,
+      required: false,
+      detail: `the store was last opened by RocksDB ${store}, and ldb is ${ok ? ldb : `older (${ldb}), so it may not be able to read the store`}`,
+      next: `set programs.ldb of the source to the ldb of RocksDB ${series(store)} or later`,
+    },
+  ]
 }
 
 /** A file that the store removes at this very moment makes no difference. */

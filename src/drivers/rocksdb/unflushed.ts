@@ -1,0 +1,33 @@
+/**
+ * Compares a checkpoint with its source. As long as the MANIFEST does not change, both have the same SST files, and can only
+ * differ in the writes that RocksDB replays from the WAL. Counting those is cheap, and works while a writer is running.
+ */
+import { HoldfastError } from '../../core/errors.ts'
+import { columnFamiliesOf, type Ldb, numericProperty } from './ldb.ts'
+
+/** Number of writes (puts, deletes and merges) that exist only in the WAL, by column family. */
+export type UnflushedWrites = ReadonlyMap<string, number>
+
+/** Opens the database read-only, which replays its WAL into memtables. Throws INTEGRITY if `ldb` cannot open it. */
+export async function countUnflushed(on: Ldb): Promise<UnflushedWrites> {
+  const counts = new Map<string, number>()
+  for (const family of await columnFamiliesOf(on)) counts.set(family, await numericProperty(on, family, 'num-entries-active-mem-table'))
+  return counts
+}
+
+/** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source `path` before it was taken. */
+export async function requireUnflushed(checkpoint: Ldb, path: string, expected: UnflushedWrites): Promise<void> {
+  const found = await countUnflushed(checkpoint)
+  const missing = [...expected]
+    .filter(([family, writes]) => (found.get(family) ?? -1) < writes)
+    .map(
+      ([family, writes]) =>
+        `column family ${family} has ${writes} writes since its last flush, and the checkpoint has ${found.get(family) ?? 0}`,
+    )
+  if (missing.length === 0) return
+  throw new HoldfastError('INTEGRITY', `Cannot back up ${path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
+    object: path,
+    retryable: true,
+    next: 'set checkpoint.command to a command that flushes the store or includes its WAL files, like Checkpoint::CreateCheckpoint',
+  })
+}

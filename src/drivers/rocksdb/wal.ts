@@ -1,0 +1,87 @@
+/** The write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
+import { copyFile, readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
+import { isAbsolute, join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import { exists } from './places.ts'
+
+const WAL_FILE = /^(\d+)\.log$/
+const OPTIONS_FILE = /^OPTIONS-(\d+)$/
+
+/** Names of the files in `folder` that match `pattern`, highest file number first. Empty if the folder does not exist. */
+async function newestFirst(folder: string, pattern: RegExp): Promise<string[]> {
+  const names = (await unlessMissing(readdir(folder))) ?? []
+  const number = (name: string) => Number(pattern.exec(name)?.[1])
+  return names.filter((name) => pattern.test(name)).sort((a, b) => number(b) - number(a))
+}
+
+function unlessMissing<T>(operation: Promise<T>): Promise<T | undefined> {
+  return operation.catch((error: NodeJS.ErrnoException) => {
+    if (error.code === 'ENOENT') return undefined
+    throw error
+  })
+}
+
+/** The current OPTIONS file of the database in `folder`, or undefined if it has none. */
+async function readOptions(folder: string): Promise<{ name: string; text: string } | undefined> {
+  const [name] = await newestFirst(folder, OPTIONS_FILE)
+  if (name === undefined) return undefined
+  const text = await unlessMissing(readFile(join(folder, name), 'latin1'))
+  // RocksDB deletes old OPTIONS files after it writes a new one.
+  if (text === undefined && (await newestFirst(folder, OPTIONS_FILE))[0] !== name) return readOptions(folder)
+  return text === undefined ? undefined : { name, text }
+}
+
+/** A value from the current OPTIONS file, like `rocksdb_version`. Undefined if it is empty or there is no such file. */
+export async function readOption(folder: string, name: 'rocksdb_version' | 'wal_dir'): Promise<string | undefined> {
+  const value = new RegExp(`^[ \\t]*${name}=(.+)$`, 'm').exec((await readOptions(folder))?.text ?? '')?.[1]
+  // RocksDB escapes "#", ":" and the backslash with a backslash.
+  return value && Buffer.from(value.replace(/\\(.)/g, '$1'), 'latin1').toString()
+}
+
+/** The `wal_dir` of the database, or undefined if it keeps its WAL in its own folder. */
+export async function separateWalDir(path: string): Promise<string | undefined> {
+  const walDir = await readOption(path, 'wal_dir')
+  if (walDir === undefined) return undefined
+  if (isAbsolute(walDir) && (await exists(walDir))) return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
+  // Old versions record the database folder itself, under the name that the application used, for example inside a container.
+  return (await newestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
+}
+
+/** Throws SOURCE_UNFIT if the database has a separate `wal_dir` that this worker cannot find. */
+export async function requireWalDir(path: string): Promise<void> {
+  const walDir = await separateWalDir(path)
+  if (walDir === undefined || (isAbsolute(walDir) && (await exists(walDir)))) return
+  throw new HoldfastError(
+    'SOURCE_UNFIT',
+    `Cannot back up ${path}: this worker cannot find its wal_dir ${walDir}, which has the newest writes`,
+    {
+      object: path,
+      next: "make wal_dir available to the worker under the same absolute path, or set checkpoint.command to the store's own command",
+    },
+  )
+}
+
+/** Copies the WAL files of the database at `path` into `checkpoint`. A writer may be running. */
+export async function copyWal(path: string, checkpoint: string): Promise<void> {
+  const walDir = (await separateWalDir(path)) ?? path
+  // Newest first: a file is complete once its successor has data, so the copy is a prefix of the log without gaps.
+  for (const name of await newestFirst(walDir, WAL_FILE)) {
+    // An existing file may be a hard link to the source's file, and must not be overwritten in place.
+    await rm(join(checkpoint, name), { force: true })
+    // A file can only disappear after a flush, which the caller detects in the MANIFEST.
+    await unlessMissing(copyFile(join(walDir, name), join(checkpoint, name)))
+  }
+}
+
+/**
+ * Gives `checkpoint` the current OPTIONS file of the database at `path`, with `wal_dir` and `db_log_dir` cleared.
+ * Otherwise a program that opens the copy would replay, and then delete, the WAL of the live database.
+ */
+export async function copyOptions(path: string, checkpoint: string): Promise<void> {
+  const options = await readOptions(path)
+  if (!options) return
+  const file = join(checkpoint, options.name)
+  // Removed first because it may be a hard link to the source's file.
+  await rm(file, { force: true })
+  await writeFile(file, options.text.replace(/^([ \t]*(?:wal_dir|db_log_dir)=).*$/gm, '$1'), 'latin1')
+}
