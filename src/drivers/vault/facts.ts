@@ -36,6 +36,11 @@ export async function clusterOf(vault: Vault): Promise<string> {
 export const clusterIn = ({ inventory = {} }: Pick<Manifest, 'inventory'>): string => String(inventory['cluster']?.['id'] ?? '')
 
 export interface Leader {
+  ha_enabled?: boolean
+  /** Whether the node that answered is the active node. */
+  is_self?: boolean
+  /** API address of the active node; empty during an election. */
+  leader_address?: string
   leader_cluster_address?: string
   raft_applied_index?: number
 }

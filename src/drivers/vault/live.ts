@@ -5,23 +5,23 @@ import type { Manifest } from '../../core/records.ts'
 import { removeOwnFolder } from '../common/own-folder.ts'
 import { type Asked, requireConfirmed } from '../common/confirm.ts'
 import type { DriverContext, Filling, LiveRestore, RestoreChoice, Swapped } from '../driver.ts'
+import { withActiveNode } from './active.ts'
 import { factsOfFile } from './archive.ts'
 import { SNAPSHOT } from './capture.ts'
 import { compareContents } from './compare.ts'
 import { clusterIn, clusterOf, leaderOf, sealStatus } from './facts.ts'
+import { restoreWithMarker, unconfirmed } from './marker.ts'
 import { fetchArchive } from './restore.ts'
 import { archiveIn, FORCE, readNote, writeNote } from './scratch.ts'
 import { sendForeign, sendSnapshot } from './send.ts'
 import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
 
 export function createLive(work: Work): LiveRestore {
-  const withLive = <T>(signal: AbortSignal | undefined, use: (vault: Vault) => Promise<T>) =>
-    withVault(work, sourcePlace(work), signal, use)
   return {
-    fingerprint: () => withLive(undefined, fingerprintOf),
+    fingerprint: () => withVault(work, sourcePlace(work), undefined, (vault) => fingerprintOf(work, vault)),
     check: (manifest, confirm, choice = {}) =>
-      withLive(undefined, async (vault) => {
-        requireConfirmed(manifest, confirm, askedOf(await fingerprintOf(vault)))
+      withActiveNode(work, undefined, async (vault) => {
+        requireConfirmed(manifest, confirm, askedOf(await fingerprintOf(work, vault)))
         requireKeysKnown(manifest, await clusterOf(vault), choice)
       }),
     async restoreAside(context, manifest, source, place) {
@@ -35,9 +35,10 @@ export function createLive(work: Work): LiveRestore {
         next: `nothing was replaced; check the recovery point: holdfast verify ${manifest.source} ${manifest.id}`,
       })
     },
-    swap: (manifest, confirm, oid, filling) => {
+    async swap(manifest, confirm, oid, filling) {
       if (!filling) throw new HoldfastError('INPUT_INVALID', 'a restore of a Vault needs the repository', { object: manifest.id })
-      return withLive(filling.context.signal, (vault) => swap(work, vault, manifest, { confirm, oid, filling }))
+      if (await sealedByEarlierAttempt(work, filling)) return forced(manifest)
+      return withActiveNode(work, filling.context.signal, (vault) => swap(work, vault, manifest, { confirm, oid, filling }))
     },
     async removeAside(_manifest, place) {
       if (place) await removeOwnFolder(place.dir)
@@ -46,7 +47,7 @@ export function createLive(work: Work): LiveRestore {
 }
 
 /** `host:port/cluster`: where it is, and which one answers there. */
-const fingerprintOf = async (vault: Vault): Promise<string> => `${new URL(vault.url).host}/${await clusterOf(vault)}`
+const fingerprintOf = async ({ config }: Work, vault: Vault): Promise<string> => `${new URL(config.url).host}/${await clusterOf(vault)}`
 
 const askedOf = (fingerprint: string): Asked => ({
   fingerprint,
@@ -83,12 +84,18 @@ interface Swapping {
   filling: Filling
 }
 
+/** A forced restore leaves the server sealed. A seal alone proves nothing, because a restart also seals the server. */
+async function sealedByEarlierAttempt(work: Work, { dir, context }: Filling): Promise<boolean> {
+  const { url, accepted } = (await readNote(dir)) ?? {}
+  if (url === undefined || !(await withVault(work, { ...sourcePlace(work), url }, context.signal, sealStatus)).sealed) return false
+  if (accepted) return true
+  throw unconfirmed(url, 'it is sealed, and an earlier attempt did not see it accept the snapshot')
+}
+
 async function swap(work: Work, vault: Vault, manifest: Manifest, { confirm, oid, filling }: Swapping): Promise<Swapped> {
   const { context, dir } = filling
   const file = archiveIn(dir)
-  // A force that an earlier try had sent leaves the server sealed, so that it does not say who it is.
-  if ((await readNote(dir))?.url === vault.url && (await sealStatus(vault)).sealed) return forced(manifest)
-  const fingerprint = await fingerprintOf(vault)
+  const fingerprint = await fingerprintOf(work, vault)
   requireConfirmed(manifest, confirm, askedOf(fingerprint))
   const ownCluster = fingerprint.endsWith(`/${clusterIn(manifest)}`)
   requireKeysKnown(manifest, fingerprint.split('/')[1] ?? '', filling.choice)
@@ -105,7 +112,7 @@ async function swap(work: Work, vault: Vault, manifest: Manifest, { confirm, oid
   context.onProgress({ phase: 'swap' })
   if (ownCluster) return swapOwn(work, vault, manifest, filling)
   await writeNote(dir, { url: vault.url })
-  await sendForeign(work, vault, FORCE, file)
+  await sendForeign(work, vault, FORCE, file, () => writeNote(dir, { url: vault.url, accepted: true }))
   // The note stays: another try would find the server sealed, and nobody would know why.
   await rm(file, { force: true })
   return forced(manifest)
@@ -113,7 +120,11 @@ async function swap(work: Work, vault: Vault, manifest: Manifest, { confirm, oid
 
 /** It stays open, also where its unseal keys were changed since the backup; then it takes the snapshot by force only. */
 async function swapOwn(work: Work, vault: Vault, manifest: Manifest, { context, choice, dir }: Filling): Promise<Swapped> {
-  const hasNewKeys = await sendSnapshot(work, vault, SNAPSHOT, archiveIn(dir)).then(
+  let confirmed = false
+  const send = async (path: string) => {
+    confirmed = await restoreWithMarker(work, vault, () => sendSnapshot(work, vault, path, archiveIn(dir)))
+  }
+  const hasNewKeys = await send(SNAPSHOT).then(
     () => false,
     (error: unknown) => {
       if (!/different set of unseal keys/i.test(messageOf(error))) throw error
@@ -127,19 +138,23 @@ async function swapOwn(work: Work, vault: Vault, manifest: Manifest, { context, 
         `Cannot restore ${manifest.id}: the unseal keys of the server were changed after this backup. After the restore, only ${keysOf(manifest)} would unseal it`,
         { object: vault.url, next: 'make sure that you have these keys, then repeat the command with --mode replace' },
       )
-    await sendSnapshot(work, vault, FORCE, archiveIn(dir))
+    await send(FORCE)
   }
   await removeOwnFolder(dir)
-  const { notes = [], ...swapped } = await restored(vault, manifest, context)
+  const { notes = [], ...swapped } = await restored(vault, manifest, context, confirmed)
   const keys = hasNewKeys ? [`when the server starts again, unseal it with ${keysOf(manifest)}: the newer keys are no longer valid`] : []
   return { ...swapped, notes: [...keys, ...notes] }
 }
 
-async function restored(vault: Vault, manifest: Manifest, context: DriverContext): Promise<Swapped> {
+/** With a `confirmed` restore, differences are later writes by clients. Without it, the comparison is the only evidence. */
+async function restored(vault: Vault, manifest: Manifest, context: DriverContext, confirmed: boolean): Promise<Swapped> {
   // An error here would have the restore tried again, and what was written since would be lost.
   const red = await differences(vault, manifest, context).catch((error: unknown) => [
-    `the server holds recovery point ${manifest.id}, but could not be compared with it: ${messageOf(error)}`,
+    `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
   ])
+  if (!confirmed && red.length > 0) throw unconfirmed(vault.url, red.join('; '))
+  if (!confirmed)
+    red.push('the token has no cubbyhole, so only the names of mounts and keys confirm the restore: check the value of a secret')
   return {
     database: clusterIn(manifest),
     notes: [

@@ -20,6 +20,8 @@ export const archiveIn = (dir: string): string => join(dir, 'raft.snap')
 /** Of one restore, in its folder: what has to be undone. */
 export interface Note {
   url?: string
+  /** Set once a live server has accepted the snapshot of another cluster. */
+  accepted?: true
   /** What the server found damaged. */
   damaged?: string
 }

@@ -31,7 +31,7 @@ export interface Vault {
   url: string
   signal: AbortSignal | undefined
   /** A status that is neither good nor among `accept` throws. */
-  ask(method: 'GET' | 'PUT' | 'POST', path: string, options?: { body?: object; accept?: readonly number[] }): Promise<Reply>
+  ask(method: 'GET' | 'PUT' | 'POST' | 'DELETE', path: string, options?: { body?: object; accept?: readonly number[] }): Promise<Reply>
   /** What it answers, chunk by chunk; a connection that breaks off throws. */
   download(path: string): Promise<Readable>
   upload(path: string, file: string): Promise<void>
@@ -45,7 +45,7 @@ export const sourcePlace = ({ config }: Pick<Work, 'config'>): Place => ({
 })
 
 interface Sending {
-  method?: 'GET' | 'PUT' | 'POST'
+  method?: 'GET' | 'PUT' | 'POST' | 'DELETE'
   headers?: Record<string, string>
   body?: string | Readable
 }

@@ -21,6 +21,8 @@ export interface Contents {
   tokens: Record<string, string[]>
   /** By mount and path: the versions of a secret, null where one was deleted. */
   secrets: Record<string, Record<string, unknown[]>>
+  /** By token and path. */
+  cubbyholes?: Record<string, unknown>
 }
 
 interface Stored {

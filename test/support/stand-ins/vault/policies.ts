@@ -12,7 +12,11 @@ const BY_METHOD: Record<string, string[]> = {
   DELETE: ['delete'],
 }
 /** What every token may. */
-const DEFAULT: Policy = { 'auth/token/lookup-self': ['read'], 'sys/capabilities-self': ['update'] }
+const DEFAULT: Policy = {
+  'auth/token/lookup-self': ['read'],
+  'sys/capabilities-self': ['update'],
+  'cubbyhole/*': ['create', 'read', 'update', 'delete'],
+}
 
 /** HCL as people write it: `path "sys/mounts" { capabilities = ["read"] }`. */
 export function parsePolicy(text: string): Policy {

@@ -106,6 +106,17 @@ export function tokenRoutes(barrier: Barrier): [RegExp, Handler][] {
     [/^(?:PUT|POST) sys\/auth\/(.+)$/, put('auth')],
     [/^DELETE sys\/mounts\/(.+)$/, drop('mounts')],
     [/^DELETE sys\/auth\/(.+)$/, drop('auth')],
+    [
+      /^(GET|PUT|POST|DELETE) cubbyhole\/(.+)$/,
+      ({ token, json }, [, method, path]) => {
+        const key = `${token} ${path}`
+        const { [key]: data, ...others } = all().cubbyholes ?? {}
+        if (method === 'GET' && data === undefined) throw new VaultError(404)
+        if (method === 'GET') return { data }
+        all().cubbyholes = method === 'DELETE' ? others : { ...others, [key]: json() }
+        return changed()
+      },
+    ],
     [/^(?:PUT|POST) sys\/seal$/, () => barrier.seal() as undefined],
     [
       /^(?:PUT|POST) sys\/policies\/acl\/(.+)$/,

@@ -1,0 +1,42 @@
+/** Finds the active node of a cluster. A snapshot is never sent to a standby. */
+import { HoldfastError } from '../../core/errors.ts'
+import { clusterOf, type Leader, leaderOf } from './facts.ts'
+import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
+
+const isActive = ({ ha_enabled, is_self }: Leader): boolean => is_self === true || ha_enabled === false
+
+/** Returns the node's answer to `sys/leader`. Throws SOURCE_UNREACHABLE, which is retried, unless it is the active node. */
+export async function requireActive(vault: Vault): Promise<Leader> {
+  const leader = await leaderOf(vault)
+  if (isActive(leader)) return leader
+  const active = leader.leader_address ? `the active node is ${leader.leader_address}` : 'the cluster has no active node'
+  throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot restore to ${vault.url}: it is a standby, and ${active}`, {
+    object: vault.url,
+    next: 'wait until the cluster has an active node, set url to its address, and start the restore again',
+  })
+}
+
+/** Runs `use` with the active node of the source's cluster: the configured node, or the node that its `sys/leader` names. */
+export function withActiveNode<T>(work: Work, signal: AbortSignal | undefined, use: (active: Vault) => Promise<T>): Promise<T> {
+  return withVault(work, sourcePlace(work), signal, async (configured) => {
+    // First, because it explains a sealed node best.
+    const cluster = await clusterOf(configured)
+    const leader = await leaderOf(configured)
+    if (isActive(leader)) return use(configured)
+    const url = leader.leader_address?.replace(/\/+$/, '') ?? ''
+    // The token must not leave TLS because of an advertised address.
+    const usable = url.startsWith('https://') || (url.startsWith('http://') && configured.url.startsWith('http://'))
+    return withVault(work, { ...sourcePlace(work), url: usable ? url : configured.url }, signal, async (active) => {
+      await requireActive(active)
+      if ((await clusterOf(active)) === cluster) return use(active)
+      throw new HoldfastError(
+        'SOURCE_UNFIT',
+        `Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`,
+        {
+          object: url,
+          next: 'set url to the address of the active node, as this worker reaches it',
+        },
+      )
+    })
+  })
+}

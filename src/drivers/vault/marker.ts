@@ -1,0 +1,48 @@
+/**
+ * Evidence that a server has applied a snapshot. Its HTTP status is sent before it restores, and its Raft index advances with
+ * every write. So a marker is written to the token's cubbyhole beforehand: no snapshot contains it, and a restore removes it.
+ */
+import { seconds } from '../../core/duration.ts'
+import { HoldfastError } from '../../core/errors.ts'
+import { happens } from '../../process/wait.ts'
+import { sealStatus } from './facts.ts'
+import type { Vault, Work } from './server.ts'
+
+/**
+ * Runs `restore`, and resolves to true once the marker is gone. Resolves to false if the token has no cubbyhole (a batch token,
+ * or one without the policy `default`). Throws VERIFY_FAILED if the marker remains or cannot be read.
+ */
+export async function restoreWithMarker({ config }: Work, vault: Vault, restore: () => Promise<void>): Promise<boolean> {
+  const path = `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
+  const { status } = await vault.ask('PUT', path, { body: { purpose: 'removed by a restore' }, accept: [400, 403, 404] })
+  // 403 after the restore: the token is newer than the snapshot.
+  const readStatus = async () => (await vault.ask('GET', path, { accept: [403, 404] })).status
+  if (status >= 300 || (await readStatus()) !== 200) return restore().then(() => false)
+  try {
+    await restore()
+    // The server may refuse requests while it restores.
+    const isGone = async () => (await readStatus().catch(() => 200)) !== 200
+    const isOver = async () => (await isGone()) || (await sealStatus(vault).catch(() => undefined))?.sealed === true
+    const timeoutMs = seconds(config.timeouts.snapshot) * 1000
+    await happens(isOver, {
+      timeoutMs,
+      everyMs: 200,
+      what: `${vault.url} to restore the snapshot`,
+      ...(vault.signal && { signal: vault.signal }),
+    })
+    if (await isGone()) return true
+    throw unconfirmed(vault.url, `${path}, which was written before the restore, still exists or cannot be read`)
+  } catch (error) {
+    await vault.ask('DELETE', path).catch(() => {})
+    throw error
+  }
+}
+
+/** Not retryable: if the restore did happen, another attempt would discard the writes since then. */
+export function unconfirmed(url: string, reason: string): HoldfastError {
+  return new HoldfastError('VERIFY_FAILED', `Cannot confirm that ${url} restored the snapshot: ${reason}`, {
+    object: url,
+    retryable: false,
+    next: 'read the log of the server, unseal it if it is sealed, and check its contents before you start the restore again',
+  })
+}

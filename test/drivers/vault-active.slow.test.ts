@@ -1,0 +1,95 @@
+/** A restore in place goes to the active node, and succeeds only if the server is seen to have applied it. */
+import { once } from 'node:events'
+import { mkdtemp, rm } from 'node:fs/promises'
+import { createServer, type Server } from 'node:http'
+import type { AddressInfo } from 'node:net'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import type { Manifest } from '../../src/core/records.ts'
+import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { writeNote } from '../../src/drivers/vault/scratch.ts'
+import { createSource } from '../../src/pipeline/read.ts'
+import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { ask, backupToken, type Filled, fillVault, openVault, unseal, VAULTS, vaultConfig, vaultDriver } from '../support/vault.ts'
+
+describe.each(VAULTS)('a restore in place of %s', (program) => {
+  let active: Filled
+  let repository: Repository
+  let manifest: Manifest
+  let token: string
+  let dir: string
+  beforeAll(async () => {
+    ;[active, repository, dir] = await Promise.all([openVault(undefined, program), openRepository(), mkdtemp(join(tmpdir(), 'hfa-'))])
+    await fillVault(active)
+    token = await backupToken(active)
+    manifest = await takePoint(await vaultDriver(vaultConfig(active.url, token)), repository, nextRequest())
+  })
+  afterAll(async () => {
+    await active?.stop()
+    for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
+  })
+  // Only a value changes, so the names of mounts and keys cannot tell whether the restore happened.
+  const change = () => ask(active.url, active.rootToken, 'POST', 'secret/data/api', { data: { password: 'changed' } })
+  const password = async () => (await ask(active.url, active.rootToken, 'GET', 'secret/data/api')).body.data?.['data']
+  beforeEach(change)
+
+  /** A node that forwards to the real server, except for `sys/leader` and restore requests, which it records and drops. */
+  async function recordingNode(leader?: object): Promise<{ url: string; restores: string[] }> {
+    const restores: string[] = []
+    const server: Server = createServer(async (request, response) => {
+      const path = (request.url ?? '').slice('/v1/'.length)
+      const body = Buffer.concat((await request.toArray()) as Buffer[])
+      if (path.startsWith('sys/storage/raft/snapshot')) {
+        restores.push(path)
+        // Any write advances the Raft index, as a restore does.
+        await change()
+        return void response.writeHead(204).end()
+      }
+      const sent = String(request.headers['x-vault-token'])
+      const reply = await ask(active.url, sent, request.method ?? 'GET', path, body.length > 0 ? body : undefined)
+      response.writeHead(reply.status).end(JSON.stringify({ ...reply.body, ...(path === 'sys/leader' && leader) }))
+    })
+    await once(server.listen(0, '127.0.0.1'), 'listening')
+    onTestFinished(() => void server.close().closeAllConnections())
+    return { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, restores }
+  }
+
+  async function stage(url: string, more: Record<string, unknown> = {}) {
+    const live = (await vaultDriver(vaultConfig(url, token, more))).live as LiveRestore
+    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const place = { dir: join(dir, crypto.randomUUID()), choice: {} }
+    const confirm = await live.fingerprint()
+    const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
+    return { dir: place.dir, commit: () => live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place }) }
+  }
+
+  it('sends the snapshot to the active node when url is a standby', async () => {
+    const standby = await recordingNode({ is_self: false, leader_address: active.url })
+    const result = await (await stage(standby.url)).commit()
+    expect(standby.restores).toEqual([])
+    expect(result.warnings).toBeUndefined()
+    expect(await password()).toEqual({ password: 'of api' })
+  })
+
+  it('sends nothing while the cluster has no active node', async () => {
+    const standby = await recordingNode({ is_self: false, leader_address: '' })
+    await expect((await stage(standby.url)).commit()).rejects.toThrow(/the cluster has no active node/)
+    expect(standby.restores).toEqual([])
+  })
+
+  it('fails if the server accepts the snapshot without applying it', async () => {
+    const node = await recordingNode()
+    const { commit } = await stage(node.url, { timeouts: { snapshot: '5s' } })
+    await expect(commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('Cannot confirm') })
+    expect(node.restores).toHaveLength(1)
+  })
+
+  it('does not take a sealed server for the result of an attempt that sent nothing', async () => {
+    const staged = await stage(active.url)
+    await writeNote(staged.dir, { url: active.url })
+    await ask(active.url, active.rootToken, 'PUT', 'sys/seal')
+    onTestFinished(async () => void (await unseal(active.url, active.keys)))
+    await expect(staged.commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', retryable: false })
+  })
+})
