@@ -146,6 +146,14 @@ async function switchAliases(server: Server, plan: readonly Planned[]): Promise<
       { create_alias },
     ]),
   )
+  const after = new Map((await aliasesOf(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
+  const wrong = wanted.find(({ alias_name, collection_name }) => after.get(alias_name) !== collection_name)
+  if (wrong)
+    throw new HoldfastError(
+      'VERIFY_FAILED',
+      `Qdrant accepted the alias change, but ${wrong.alias_name} points to ${after.get(wrong.alias_name) ?? 'nothing'} instead of ${wrong.collection_name}`,
+      { object: wrong.alias_name, retryable: true, next: 'stop other programs that change aliases, then start the restore again' },
+    )
 }
 
 async function said({ nodes: [first] }: Swapping, plan: readonly Planned[], warnings: string[]): Promise<Swapped> {

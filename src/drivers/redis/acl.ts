@@ -17,8 +17,32 @@ export async function setUsers(client: Client, text: string): Promise<string[]> 
       throw new HoldfastError('PROCESS_FAILED', `Cannot restore the user ${name}: ${messageOf(error)}`, { object: name })
     })
   }
+  const actual = new Map(
+    (await usersOf(client))
+      .trimEnd()
+      .split('\n')
+      .map(rulesOf)
+      .map(({ name, rules }) => [name, loginOf(rules)]),
+  )
+  const wrong = users.filter(({ name, rules }) => actual.get(name) !== loginOf(rules)).map(({ name }) => name)
+  if (wrong.length > 0)
+    throw new HoldfastError(
+      'VERIFY_FAILED',
+      `the server accepted the users ${wrong.join(', ')}, but ACL LIST does not show them as restored`,
+      {
+        object: ACL_PART,
+        next: 'stop other programs that change the users, then start the restore again',
+      },
+    )
   return users.map(({ name }) => name)
 }
+
+/** The rules that decide whether a user can log in. Server versions print the permission rules differently. */
+const loginOf = (rules: readonly string[]): string =>
+  rules
+    .filter((rule) => /^(on|off|nopass|#.*)$/.test(rule))
+    .sort()
+    .join(' ')
 
 /** `user <name> <rule> …`, where a rule may be a selector: words in brackets. */
 function rulesOf(line: string): { name: string; rules: string[] } {

@@ -2,6 +2,7 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
+import { until } from '../../process/wait.ts'
 import { partOf } from '../common/part.ts'
 import type { Filling, Swapped } from '../driver.ts'
 import type { Session } from '../../temporal/namespace-session.ts'
@@ -9,7 +10,7 @@ import { addAttributes, archivalOf, findNamespace, registerNamespace, updateName
 import { type OpenRuns, startOpenRuns } from './open-runs.ts'
 import { extentOf, indexPart } from './records.ts'
 import { createMissing, type Settings, type Wanted } from './recreate.ts'
-import { findSchedule, isOurs, isPaused, updateSchedule } from './schedules.ts'
+import { findSchedule, isOurs, isPaused, restoredState, updateSchedule } from './schedules.ts'
 
 export interface Fill {
   session: Session
@@ -38,8 +39,16 @@ async function fillSchedules({ session, manifest, settings, wanted, filling: { c
   for (const [parts, record] of settings.schedules.entries()) {
     if (parts % 50 === 0) context.onProgress({ phase: 'schedules', parts })
     if (await createMissing(session, record, how)) continue
-    if (choice.mode === 'replace') await updateSchedule(session, record, point, wanted.running)
-    else {
+    if (choice.mode === 'replace') {
+      await updateSchedule(session, record, point, wanted.running)
+      // The server acknowledges an update before the schedule's workflow applies it.
+      const { notes, paused = false } = restoredState(record, point, wanted.running)
+      const isApplied = async () => {
+        const found = await findSchedule(session, record.id)
+        return found !== undefined && found.schedule.state?.notes === notes && isPaused(found) === paused
+      }
+      await until(isApplied, { timeoutMs: 60_000, what: `the schedule ${record.id} to show its restored state`, signal: context.signal })
+    } else {
       const found = await findSchedule(session, record.id)
       if (found && !isOurs(found, point)) left.push(record.id)
     }
