@@ -14,7 +14,7 @@ import { ACL_PART, usersOf } from './acl.ts'
 import { checkRdb, type RdbFacts } from './check.ts'
 import { placeOf, withServer } from './connect.ts'
 import { entryOf, graphsIn } from './facts.ts'
-import { fetchByReplication, keepSaved, saveAndWait } from './fetch.ts'
+import { explainFailedSave, fetchByReplication, keepSaved, saveAndWait } from './fetch.ts'
 import { exportGraph } from './graph-export.ts'
 import { inventoryOf } from './inventory.ts'
 import { graphPart } from './parts.ts'
@@ -32,7 +32,9 @@ export async function snapshot(work: Work, context: DriverContext, { id }: Captu
     const before = JSON.stringify(await glance(client))
     if (work.config.fetch !== 'folder') return { before }
     const savedAfter = Date.now()
-    await saveAndWait(client, placeOf(server), context)
+    await saveAndWait(client, placeOf(server), context).catch(async (error: unknown) => {
+      throw context.signal.aborted ? error : await explainFailedSave(server, error)
+    })
     const file = savedFile(work, id)
     await keepSaved(work.config, { into: file, savedAfter })
     return { before, file }

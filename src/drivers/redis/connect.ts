@@ -67,7 +67,8 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   })
   try {
     await client.connect()
-    await client.ping()
+    // A server that refuses writes can still be read, and needs a backup more than ever.
+    await writeRefusal(client)
     return await use(client)
   } catch (error) {
     throw explained(place, error, lost)
@@ -83,6 +84,37 @@ async function tlsOf({ host, tls = {} }: Server): Promise<NonNullable<RedisOptio
   return { ...named, ...(ca && { ca }), ...(cert && { cert }), ...(key && { key }) }
 }
 
+/**
+ * The server's MISCONF reply if it refuses writes because it cannot persist its data, or undefined if it does not.
+ * PING gets the same reply as a write, so nothing has to be written to find out.
+ */
+export async function writeRefusal(client: Client): Promise<string | undefined> {
+  try {
+    await client.ping()
+    return undefined
+  } catch (error) {
+    if (MISCONF.test(messageOf(error))) return messageOf(error)
+    throw error
+  }
+}
+
+/** Describes a MISCONF `reply`: that the server refuses writes, why, and how to end that. */
+export function describeRefusal(place: string, reply: string): string {
+  return /AOF/.test(reply)
+    ? `${place} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
+    : `${place} now refuses all writes, because it could not save its data to disk. To end that, repair the cause that its log names and run BGSAVE, or at once with: CONFIG SET stop-writes-on-bgsave-error no`
+}
+
+/** Not retryable: the server's disk needs an operator. */
+export function refusalError(place: string, reply: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('SOURCE_UNFIT', describeRefusal(place, reply), {
+    object: place,
+    cause,
+    next: 'read the log of the server: its disk may be full or read-only, or it has too little memory to fork. A backup needs no disk on the server with fetch: replication and repl-diskless-sync yes',
+  })
+}
+
+const MISCONF = /^MISCONF/
 const REFUSED = /^(WRONGPASS|NOAUTH|ERR invalid password|ERR AUTH|ERR Client sent AUTH)/
 const GONE =
   /Connection is closed|ECONN|ENOENT|EPIPE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|max retries|certificate|SSL|TLS|^LOADING|^MASTERDOWN/i
@@ -99,6 +131,7 @@ function explained(place: string, error: unknown, lost: unknown): unknown {
       retryable: false,
       next: 'check username and password of the source',
     })
+  if (MISCONF.test(message)) return refusalError(place, message, cause)
   if (/^NOPERM/.test(message))
     return new HoldfastError('SOURCE_UNFIT', `${place}: ${message}`, {
       object: place,

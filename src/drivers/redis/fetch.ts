@@ -6,7 +6,7 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { type Client, cliOf, infoOf, placeOf, type Server } from './connect.ts'
+import { type Client, cliOf, infoOf, placeOf, refusalError, type Server, withServer, writeRefusal } from './connect.ts'
 
 /** Into a file and not a pipe: in a pipe, 40 bytes of the protocol follow the RDB. */
 export async function fetchByReplication(
@@ -34,9 +34,18 @@ export async function fetchByReplication(
           next: 'read the log of the server; if it is Valkey 9 with hashes whose fields expire, set fetch: folder',
         },
       )
+  } catch (error) {
+    // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
+    throw signal.aborted ? error : await explainFailedSave(server, error)
   } finally {
     clearInterval(telling)
   }
+}
+
+/** The error to report for a failed transfer: if the server refuses writes after a failed save, that matters more than `error`. */
+export async function explainFailedSave(server: Server, error: unknown): Promise<unknown> {
+  const reply = await withServer(server, writeRefusal).catch(() => undefined)
+  return reply === undefined ? error : refusalError(placeOf(server), reply, error)
 }
 
 const LONGEST_SAVE_MS = 6 * 3_600_000

@@ -3,7 +3,7 @@ import { mkdir, statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { type Client, infoOf, keyspaceOf, settingOf } from './connect.ts'
+import { type Client, infoOf, keyspaceOf, placeOf, refusalError, settingOf, writeRefusal } from './connect.ts'
 import { OWN_PASSWORD } from './live-link.ts'
 import { databasesOf } from './restore.ts'
 import { requireNoFailover } from './sentinel.ts'
@@ -13,6 +13,9 @@ import type { Work } from './work.ts'
 export async function requireFit({ config, server }: Work, client: Client, manifest: Manifest): Promise<void> {
   const info = await infoOf(client, 'server', 'replication', 'cluster', 'memory')
   await requireRole(client, info)
+  // A replica stores the incoming RDB file on its disk, and may discard its data before it notices that it cannot.
+  const refusal = await writeRefusal(client)
+  if (refusal !== undefined) throw refusalError(placeOf(await server()), refusal)
   await requireNoFailover(await server(), client)
   await requireSettings(client, manifest)
   await requireVersions(config.programs.server, client, engineIn(info), manifest)

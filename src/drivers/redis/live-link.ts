@@ -72,9 +72,13 @@ export const follows = (info: Record<string, string>, { address, port }: Line): 
   info['role'] === 'slave' && info['master_host'] === address && info['master_port'] === String(port)
 
 const LONGEST_MS = 6 * 3_600_000
+/** A replica that cannot store the RDB file requests it again forever, and refuses writes meanwhile. */
+const MAX_FULL_SYNCS = 3
 
 /** Resolves once the live server has all of it. */
 export async function awaitSynced(live: Client, dir: string, { signal, onProgress }: DriverContext): Promise<void> {
+  const fullSyncs = async () => Number((await withScratch(dir, (client) => infoOf(client, 'stats')))['sync_full'])
+  const syncsBefore = await fullSyncs()
   await until(
     async () => {
       onProgress({ phase: 'replicate' })
@@ -84,6 +88,14 @@ export async function awaitSynced(live: Client, dir: string, { signal, onProgres
         throw new HoldfastError('STORE_CONFLICT', 'somebody else changed the replication of the live server during the restore', {
           next: 'start the restore again',
         })
+      if ((await fullSyncs()) - syncsBefore > MAX_FULL_SYNCS)
+        throw new HoldfastError(
+          'SOURCE_UNFIT',
+          `Cannot restore in place: the live server failed ${MAX_FULL_SYNCS} times to load the restored data`,
+          {
+            next: 'read the log of the server: it needs a writable data folder with space for the RDB file. Check its keys, because a failed load may have discarded them, and start the restore again',
+          },
+        )
       return (
         info['master_link_status'] === 'up' && info['master_replid'] === line.replid && Number(info['slave_repl_offset']) >= line.offset
       )

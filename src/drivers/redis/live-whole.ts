@@ -9,7 +9,7 @@ import { until } from '../../process/wait.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, RestoreChoice, Swapped } from '../driver.ts'
 import { type Confirmed, requireServer } from './confirm.ts'
-import { type Client, infoOf, placeOf, settingOf, withServer } from './connect.ts'
+import { type Client, describeRefusal, infoOf, placeOf, settingOf, withServer, writeRefusal } from './connect.ts'
 import { compareInventories } from './facts.ts'
 import { fetchByReplication } from './fetch.ts'
 import { inventoryOf } from './inventory.ts'
@@ -98,9 +98,16 @@ async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { 
     await awaitSynced(client, dir, context)
     const unknown = await compareLive(work, context, client, confirmed.manifest, dir)
     await part(client)
+    if ((await infoOf(client, 'replication'))['role'] !== 'master')
+      throw new HoldfastError('STORE_CONFLICT', `${place} has the restored data, but is still a replica and refuses writes`, {
+        object: place,
+        next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
+      })
+    const refusal = await writeRefusal(client)
+    if (refusal !== undefined) warnings.push(describeRefusal(place, refusal))
     if (unknown !== undefined)
       warnings.push(
-        `${place} holds recovery point ${confirmed.manifest.id} and accepts writes, but could not be compared with it: ${unknown}`,
+        `${place} holds recovery point ${confirmed.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}, but could not be compared with it: ${unknown}`,
       )
     await awaitAppendOnly(client, context)
     // A look that fails must not undo what is done.

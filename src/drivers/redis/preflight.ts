@@ -3,7 +3,7 @@ import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
-import { type Client, infoOf, placeOf, withServer } from './connect.ts'
+import { type Client, describeRefusal, infoOf, placeOf, settingOf, withServer, writeRefusal } from './connect.ts'
 import { checkProgramVersion, compareVersions, type Engine, engineIn, GRAPH_MODULE, modulesOf, programVersion } from './versions.ts'
 import type { Work } from './work.ts'
 
@@ -30,7 +30,8 @@ export async function preflight({ config, server }: Work, context: DriverContext
       replicaFinding(info),
       modulesFinding(config, modules),
       memoryFinding(config, info),
-      savesFinding(info),
+      savesFinding(placeOf(at), info, await writeRefusal(client)),
+      await transferFinding(config, client, engine),
       await folderFinding(config),
       await usersFinding(config, client),
     ]
@@ -118,13 +119,33 @@ function memoryFinding({ load }: Work['config'], info: Info): Finding | undefine
   }
 }
 
-const savesFinding = (info: Info): Finding => ({
+const savesFinding = (place: string, info: Info, refusal: string | undefined): Finding => ({
   name: 'last save',
-  ok: info['rdb_last_bgsave_status'] === 'ok',
+  ok: info['rdb_last_bgsave_status'] === 'ok' && refusal === undefined,
   required: false,
-  detail: info['rdb_last_bgsave_status'] === 'ok' ? 'ended well' : 'the last save of the server failed',
+  detail:
+    refusal !== undefined
+      ? describeRefusal(place, refusal)
+      : info['rdb_last_bgsave_status'] === 'ok'
+        ? 'ended well'
+        : 'the last save of the server failed',
   next: 'read the log of the server; its disk may be full, or it has too little memory to fork',
 })
+
+/** Reports a replication transfer that would go through the server's disk, where a failure makes the server refuse writes. */
+async function transferFinding({ fetch }: Work['config'], client: Client, engine: Engine): Promise<Finding | undefined> {
+  // Valkey 9.1 sends the data to valkey-cli without its disk, whatever repl-diskless-sync says.
+  if (engine.name === 'valkey' && compareVersions(engine.version, '9.1') >= 0) return undefined
+  if (fetch !== 'replication' || (await settingOf(client, 'repl-diskless-sync')) !== 'no') return undefined
+  if (!(await settingOf(client, 'save')) || (await settingOf(client, 'stop-writes-on-bgsave-error')) !== 'yes') return undefined
+  return {
+    name: 'diskless transfer',
+    ok: false,
+    required: false,
+    detail: 'repl-diskless-sync is no, so each backup makes the server save to its disk. If that save fails, the server refuses all writes',
+    next: 'on the server: CONFIG SET repl-diskless-sync yes, then CONFIG REWRITE',
+  }
+}
 
 async function folderFinding({ fetch, dataDir = '' }: Work['config']): Promise<Finding | undefined> {
   if (fetch !== 'folder') return undefined

@@ -1,0 +1,84 @@
+/** A server with save points whose RDB file cannot be written. */
+import { realpathSync } from 'node:fs'
+import { mkdir, mkdtemp, rm } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { dirname, join } from 'node:path'
+import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
+import { startValkey } from '../../scripts/toolbox/valkey.ts'
+import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { createSource } from '../../src/pipeline/read.ts'
+import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { ask, redisConfig, redisDriver } from '../support/redis.ts'
+
+const REFUSES_WRITES = {
+  code: 'SOURCE_UNFIT',
+  retryable: false,
+  message: expect.stringMatching(/^[\d.:]+ now refuses all writes.*CONFIG SET stop-writes-on-bgsave-error no/),
+}
+
+describe.each((['redis-server', 'valkey-8'] as const).filter(lookUp))('%s that cannot save', (program) => {
+  const folder = dirname(realpathSync(findProgram(program)))
+  const valkey = { server: join(folder, 'valkey-server'), cli: join(folder, 'valkey-cli'), checkRdb: join(folder, 'valkey-check-rdb') }
+  let dir: string
+  let server: RedisServer
+  let repository: Repository
+  beforeEach(async () => {
+    repository = await openRepository()
+    dir = await mkdtemp(join(tmpdir(), 'hfm-'))
+    await mkdir(join(dir, 'data'))
+    const options = { dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0', '--save', '3600 1000'] }
+    server = await (program === 'redis-server' ? startRedis(options) : startValkey(options, program))
+    await ask(server.url, 'SET', 'a', '1')
+    await rm(join(dir, 'data'), { recursive: true })
+  })
+  afterEach(async () => {
+    // Otherwise it refuses to shut down.
+    await ask(server.url, 'CONFIG', 'SET', 'save', '')
+    await server.stop()
+    for (const one of [dir, repository.dir]) await rm(one, { recursive: true, force: true })
+  })
+  const driver = (more: object = {}) =>
+    redisDriver(redisConfig(server.url, dir, { ...more, ...(program === 'valkey-8' && { programs: valkey }) }))
+  const backUp = async (more?: object) => takePoint(await driver(more), repository, nextRequest())
+  const problems = async () => (await (await driver()).preflight(contextFor())).findings.filter(({ ok }) => !ok)
+
+  it('says first that writes are refused after a failed BGSAVE, and can still be backed up without its disk', async () => {
+    await expect(backUp({ fetch: 'folder', host: 'here', dataDir: dir })).rejects.toMatchObject(REFUSES_WRITES)
+    expect(await problems()).toMatchObject([{ required: false, detail: REFUSES_WRITES.message }])
+    const manifest = await backUp()
+    expect(manifest.inventory?.['db 0']).toMatchObject({ keys: 1 })
+    const live = (await driver()).live as LiveRestore
+    await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject(REFUSES_WRITES)
+    await ask(server.url, 'CONFIG', 'SET', 'stop-writes-on-bgsave-error', 'no')
+    expect(await ask(server.url, 'SET', 'b', '2')).toBe('OK')
+  })
+
+  it('warns that replication falls back to a save, and explains its failure', async () => {
+    await ask(server.url, 'CONFIG', 'SET', 'repl-diskless-sync', 'no')
+    expect(await problems()).toMatchObject([{ name: 'diskless transfer', required: false }])
+    await expect(backUp()).rejects.toMatchObject(REFUSES_WRITES)
+  })
+
+  // Takes 30 s, because the server retries slowly, so it runs for one engine only.
+  it.runIf(program === 'redis-server')(
+    'accepts writes after a default backup, and after a restore in place that it cannot load',
+    async () => {
+      const manifest = await backUp()
+      const live = (await driver()).live as LiveRestore
+      const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+      const place = { dir: join(dir, 'restore-1'), choice: {} }
+      const confirm = await live.fingerprint()
+      const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
+      try {
+        const filling = { context: contextFor(), source, ...place }
+        await expect(live.swap(manifest, confirm, oid, filling)).rejects.toThrow(/failed 3 times to load/)
+      } finally {
+        await live.removeAside(manifest, place)
+      }
+      expect(await ask(server.url, 'SET', 'b', '2')).toBe('OK')
+    },
+    300_000,
+  )
+})
