@@ -125,7 +125,7 @@ async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, in
     if (unmoved && made.exitCode !== 0)
       throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: ldb made no checkpoint: ${saidBy(made)}`, {
         object: path,
-        next: "if the store has its own comparator or merge operator, set checkpoint.command to the store's own command",
+        next: 'run holdfast doctor, which checks the version of ldb. For a custom comparator or merge operator, set checkpoint.command',
       })
     if (!unmoved) return false
     if (!baseline || baseline.manifest !== before) return config.openCheck !== 'ldb' || ++attempts >= COMPARISON_ATTEMPTS
