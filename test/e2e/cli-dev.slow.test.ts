@@ -34,7 +34,7 @@ describe('holdfast dev', { timeout: 400_000 }, () => {
   it('serves Temporal, its UI and every role; Ctrl-C stops both, and leaves nothing', async () => {
     await answer(['init', '--no-connection', '--config', config])
     await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${port}`))
-    const env = { TMPDIR: join(dir, 'repository') }
+    const env = { TMPDIR: await mkdtemp(join(dir, 'tmp-')) }
     const { code, stdout, stderr } = await interrupt(['--json', ...dev()], /"roles"[\s\S]*\}/, {
       env,
       meanwhile: async (said) => {
