@@ -6,7 +6,7 @@ import { HoldfastError } from '../src/core/errors.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import { newestFirst } from '../src/core/points.ts'
 import { admit, fillOf, type Wanted } from '../src/core/repository-fill.ts'
-import type { Due, Snapshot } from '../src/drivers/driver.ts'
+import type { Due, Preflight, Snapshot } from '../src/drivers/driver.ts'
 import { isStaged } from '../src/drivers/registry.ts'
 import { parseDates, parseSpan, stateAt } from '../src/core/windows.ts'
 import { writeCanary } from '../src/failover/database/canary.ts'
@@ -81,7 +81,7 @@ export function createBackupActivities(services: Services) {
       return { id: await catalog.reserveId(source, kind, new Date(at), owner) }
     },
 
-    /** What is `crowded` degrades the run. Throws SOURCE_UNFIT, REPOSITORY_FULL. */
+    /** `warnings` and `crowded` degrade the run; `notes` do not. Throws SOURCE_UNFIT, REPOSITORY_FULL. */
     async preflight({ source, kind = 'manual' }: { source: string; kind?: PointKind }) {
       return withProgress(async (context) => {
         const found = await (await services.driver(source)).preflight(context)
@@ -95,7 +95,9 @@ export function createBackupActivities(services: Services) {
         const crowded = await crowdedBy(services, { source, kind, estimateBytes: found.estimateBytes })
         return {
           estimateBytes: found.estimateBytes,
-          warnings: found.findings.filter((finding) => !finding.ok).map((f) => `${f.name}: ${f.detail}`),
+          versions: found.versions,
+          warnings: failedChecks(found),
+          notes: failedChecks(found, 'note'),
           ...(crowded !== undefined && { crowded }),
         }
       })
@@ -159,6 +161,12 @@ export function createBackupActivities(services: Services) {
     },
   }
 }
+
+/** Returns one line for each failed check that is reported as `report`, by default as a warning. */
+const failedChecks = ({ findings }: Preflight, report?: 'note'): string[] =>
+  findings
+    .filter((finding) => !finding.ok && finding.report === report)
+    .map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
 
 /** Those with a schedule of their own are not made after each backup. */
 function copiesAfterBackup(source: SourceConfig): { copies?: string[] } {

@@ -18,7 +18,11 @@ export interface Place {
   source: string
   id: string
 }
-export type Capture = Place & { kind: PointKind }
+export interface Capture extends Place {
+  kind: PointKind
+  /** Versions of the server and the tools, as the preflight found them. */
+  versions: Record<string, string>
+}
 
 export function createCapture(services: Services) {
   const { config } = services
@@ -78,15 +82,15 @@ export function createCapture(services: Services) {
     await catalog.settle(source, id)
     await forsake(context, source, id)
     const storedBytes = captured.storedBytes ?? captured.artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
-    return { attempt, digest, sizeBytes: captured.sizeBytes, storedBytes, fileCount: captured.fileCount, warnings: captured.warnings }
+    const { sizeBytes, fileCount, warnings, omissions = [] } = captured
+    return { attempt, digest, sizeBytes, storedBytes, fileCount, warnings, omissions }
   }
 
-  const capture = async ({ source, id, kind, snapshot }: Capture & { snapshot?: Snapshot }) =>
+  const capture = async ({ source, id, kind, versions, snapshot }: Capture & { snapshot?: Snapshot }) =>
     withProgress(async (context) => {
       const { store, catalog } = await open(source)
       const driver = await services.driver(source)
       const startedAt = new Date().toISOString()
-      const { versions } = await driver.preflight(context)
       const { attempt } = context
       return stageWith(context, { source, id }, async (sink) => {
         const { sharesObjects, incremental } = driver.capabilities

@@ -24,6 +24,8 @@ interface PublishInput extends Place, Staging {
   tags: string[]
   description?: string
   schemaVersion?: string | number
+  /** Warnings of the preflight. */
+  warnings?: string[]
   workflowId: string
   runId: string
 }
@@ -107,7 +109,8 @@ export function createPublishActivities(services: Services) {
         versions: staged.versions,
         encryption: { recipients: recipientsOf(config.encryption) },
         parents,
-        warnings: staged.warnings,
+        warnings: [...(input.warnings ?? []), ...staged.warnings],
+        ...(!staged.adopted && { omissions: staged.omissions ?? [] }),
         ...(staged.adopted && { adopted: staged.adopted }),
         workflowId: input.workflowId,
         runId: input.runId,

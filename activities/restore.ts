@@ -1,4 +1,5 @@
 /** A recovery point brought back: checked before anything is touched, made aside, then swapped in. */
+import { withOmissions } from '../src/drivers/common/confirm.ts'
 import { isPostgres, type SourceConfig } from '../src/config/schema.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
@@ -68,7 +69,11 @@ export function createRestoreActivities(services: Services) {
       if (!over) return { fingerprint: '' }
       // A moment of seconds ago would be refused as out of range.
       if (choice.to !== undefined) await switchWal(services, source)
-      await withProgress((context) => over.check(manifest, confirm ?? '', choice, { context, source: artifacts(context.signal) }))
+      await withProgress((context) => over.check(manifest, confirm ?? '', choice, { context, source: artifacts(context.signal) })).catch(
+        (error: unknown) => {
+          throw withOmissions(error, manifest)
+        },
+      )
       const around = over.restoresProjections?.(choice)
         ? withoutProjections(surroundingsOf(config, source))
         : surroundingsOf(config, source)

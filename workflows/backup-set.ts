@@ -1,5 +1,6 @@
 /** A recovery set: a barrier across its members, their backups under a limit, one record. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { omissionWarnings } from '../src/core/omissions.ts'
 import type { PlannedMember, SetActivities, Taken } from '../activities/sets.ts'
 import type { BackupInput, BackupSetInput } from '../src/contract/inputs.ts'
 import type { Ended } from '../src/contract/messages.ts'
@@ -69,7 +70,7 @@ async function captureOf(member: Taken, kind: BackupInput['kind'], view: View, w
   try {
     const backup = await runChild('backup', source, { source, kind })
     view.step(source, 'done', backup.id)
-    warnings.push(...backup.warnings.map((warning) => `${source}: ${warning}`))
+    warnings.push(...[...backup.warnings, ...omissionWarnings(backup.omissions)].map((warning) => `${source}: ${warning}`))
     return { ...member, id: backup.id }
   } catch (error) {
     if (isCancellation(error)) throw error

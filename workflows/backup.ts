@@ -1,5 +1,6 @@
 /** One recovery point: preflight, capture, check what the store has, publish last; then a proof where asked, and retention. */
 import { CancellationScope, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { isDegrading } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { BackupInput } from '../src/contract/inputs.ts'
 import type { Ended } from '../src/contract/messages.ts'
@@ -48,7 +49,7 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
 /** Applications may be down until what is about to change is backed up; a new timeline has no base before its first backup. */
 const WAITED_FOR: Partial<Record<PointKind, Work>> = { pre_restore: 'restore', pre_migration: 'migrate', post_failover: 'restore' }
 
-const outcomeOf = ({ warnings }: BackupResult) => (warnings.length > 0 ? 'degraded' : 'success')
+const outcomeOf = ({ warnings, omissions }: BackupResult) => (warnings.length > 0 || omissions?.some(isDegrading) ? 'degraded' : 'success')
 
 async function take(
   input: ReturnType<typeof parseInput<'backup'>>,
@@ -76,16 +77,17 @@ async function take(
       view.step(name, 'done', say?.(result))
       return result
     }
-    const { crowded } = await step('preflight', () => heavy.preflight.executeWithOptions({ summary: source }, [{ source, kind }]))
+    const preflight = await step('preflight', () => heavy.preflight.executeWithOptions({ summary: source }, [{ source, kind }]))
+    const { crowded, versions, notes = [] } = preflight
     const uploaded = (c: Awaited<ReturnType<typeof heavy.dump>>) => `${c.storedBytes} bytes`
     const summary = `${driver} ${id}`
     const capture = async () => {
-      if (!staged) return step('dump', () => heavy.dump.executeWithOptions({ summary }, [{ source, id, kind }]), uploaded)
+      if (!staged) return step('dump', () => heavy.dump.executeWithOptions({ summary }, [{ source, id, kind, versions }]), uploaded)
       saga.undoBy('removeSnapshot', () =>
         proxyActivities<BackupActivities>(undoOn(host)).removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]),
       )
       const { snapshot } = await step('snapshot', () => heavy.snapshot.executeWithOptions({ summary }, [{ source, id, kind }]))
-      return step('upload', () => heavy.upload.executeWithOptions({ summary }, [{ source, id, kind, snapshot }]), uploaded)
+      return step('upload', () => heavy.upload.executeWithOptions({ summary }, [{ source, id, kind, versions, snapshot }]), uploaded)
     }
     const captured = await capture()
     await step(
@@ -96,10 +98,10 @@ async function take(
     const { workflowId, runId } = workflowInfo()
     const { shrink } = await step('publish', () =>
       light.publish.executeWithOptions({ summary: id }, [
-        { ...input, id, attempt: captured.attempt, digest: captured.digest, workflowId, runId },
+        { ...input, id, attempt: captured.attempt, digest: captured.digest, warnings: preflight.warnings, workflowId, runId },
       ]),
     )
-    const warnings = [...(crowded === undefined ? [] : [crowded]), ...captured.warnings]
+    const warnings = [...(crowded === undefined ? [] : [crowded]), ...preflight.warnings, ...captured.warnings]
     if (shrink && kind !== 'pre_restore') warnings.push(shrinkWarning(source, shrink))
     if (staged) {
       try {
@@ -109,8 +111,8 @@ async function take(
         warnings.push(`Cannot remove the temporary files of ${id}: ${rootFailure(error).message}`)
       }
     }
-    const { sizeBytes, storedBytes } = captured
-    return { result: { source, id, driver, kind, sizeBytes, storedBytes, seconds: 0, warnings }, autoVerify, copies }
+    const { sizeBytes, storedBytes, omissions } = captured
+    return { result: { source, id, driver, kind, sizeBytes, storedBytes, seconds: 0, warnings, omissions, notes }, autoVerify, copies }
   } catch (error) {
     const failed = await saga.compensate()
     view.step('backup', 'failed', [rootFailure(error).message, ...failed.map((f) => `${f.name} failed: ${f.error}`)].join('; '))

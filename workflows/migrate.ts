@@ -1,5 +1,6 @@
 /** A change of schema with a way back: a recovery point, the migration, its check; where one of them fails, the point in its place. */
 import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
+import { omissionWarnings } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { MigrateActivities } from '../activities/migrate.ts'
 import type { MigrateInput } from '../src/contract/inputs.ts'
@@ -61,7 +62,8 @@ async function change(input: Input, view: View, whole: CancellationScope): Promi
       await twice.checkMigration.executeWithOptions({ summary: run }, [migration])
       view.step('checkMigration', 'done')
     }
-    const { id: recoveryPoint, proof, warnings } = point
+    const { id: recoveryPoint, proof } = point
+    const warnings = [...point.warnings, ...omissionWarnings(point.omissions)]
     return { ...migration, recoveryPoint, ...(proof && { proof }), said, seconds: (Date.now() - started) / 1000, warnings }
   } catch (error) {
     view.step('migration', 'failed', rootFailure(error).message)

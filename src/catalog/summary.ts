@@ -26,6 +26,7 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
   const proof = verdict(proofs)
   const { counts, shrink } = manifest
   const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
+  const omitted = (manifest.omissions ?? []).reduce((sum, { count }) => sum + count, 0)
   return {
     source,
     id,
@@ -41,6 +42,7 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
     ...(description === undefined ? {} : { description }),
     ...(schemaVersion === undefined ? {} : { schemaVersion }),
     ...(reference === undefined ? {} : { label: reference.label }),
+    ...(omitted > 0 && { omitted }),
     ...(counts && { counts }),
     ...(shrink && { shrink }),
     ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }),

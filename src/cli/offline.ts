@@ -1,6 +1,7 @@
 /** Recovery with nothing but a bare repository and a key: no Temporal, no configuration, no worker. */
 import { mkdir, rm } from 'node:fs/promises'
 import { resolve } from 'node:path'
+import { omissionWarnings } from '../core/omissions.ts'
 import { type Catalog, createCatalog } from '../catalog/catalog.ts'
 import { createVerifier } from '../catalog/signing.ts'
 import { readKeyFile } from '../config/key-files.ts'
@@ -62,7 +63,8 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
       const restored = manifest.reference
         ? await restoreCluster(manifest, artifacts, { ...request, into, settings })
         : await restoreFiles(manifest, artifacts, { ...request, into })
-      return { id: manifest.id, warnings: [...warnings, ...manifest.warnings.map((warning) => `from the backup: ${warning}`)], ...restored }
+      const recorded = [...manifest.warnings, ...omissionWarnings(manifest.omissions)]
+      return { id: manifest.id, warnings: [...warnings, ...recorded.map((warning) => `from the backup: ${warning}`)], ...restored }
     } catch (error) {
       await rm(into, { recursive: true, force: true, maxRetries: 5 })
       throw error instanceof HoldfastError && error.code === 'NOT_FOUND'

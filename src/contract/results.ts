@@ -1,7 +1,7 @@
 /** What each workflow ends with: the same for the command line, for a parent workflow and for whoever reads the history. */
 import type { PointKind } from '../core/ids.ts'
 import type { LogPlan } from '../core/log-expiry.ts'
-import type { ProofDepth } from '../core/records.ts'
+import type { Omission, ProofDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/transitions.ts'
 import type { FailbackReport, FailoverReport, PairPlan, StandbyReport } from './failover.ts'
@@ -18,6 +18,10 @@ export interface BackupResult {
   storedBytes: number
   seconds: number
   warnings: string[]
+  /** Data of the source that the backup does not contain. */
+  omissions?: Omission[]
+  /** Advice from the preflight that does not degrade the run. */
+  notes?: string[]
   /** Of the verification that the backup was asked for. */
   proof?: { ok: boolean; depth: string }
   /** Repositories that have a copy of it now. */

@@ -98,6 +98,26 @@ export const shrinkSchema = z.object({
 })
 export type Shrink = z.infer<typeof shrinkSchema>
 
+/** Items of a source that a backup does not contain, for one reason. See omissions.ts for the limits. */
+export const omissionSchema = z.object({
+  /**
+   * - `configured`: the user's configuration excludes the items.
+   * - `unsupported`: this kind of backup never contains such items.
+   * - `secret`: a default filter took the items for secrets.
+   * - `vanished`: the items were deleted while the backup ran.
+   * - `unavailable`: the items exist, but could not be read.
+   */
+  cause: z.enum(['configured', 'unsupported', 'secret', 'vanished', 'unavailable']),
+  reason: z.string(),
+  /** How to include the items in later backups. */
+  next: z.string().optional(),
+  /** Number of items. A folder counts as one. */
+  count: z.number().int().positive(),
+  /** Names of the first items. */
+  names: z.array(z.string()),
+})
+export type Omission = z.infer<typeof omissionSchema>
+
 export const manifestSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('manifest'),
@@ -137,6 +157,8 @@ export const manifestSchema = z.looseObject({
   encryption: z.object({ recipients: z.array(z.string()) }),
   parents: z.array(z.string()),
   warnings: z.array(z.string()),
+  /** Absent for an imported backup, whose omissions are unknown. */
+  omissions: z.array(omissionSchema).optional(),
   /** Of a backup that was taken without Holdfast: where it was found, and what tells it from every other. */
   adopted: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
@@ -241,6 +263,8 @@ export interface PointSummary {
   description?: string
   schemaVersion?: string | number
   parents: string[]
+  /** Number of items that the backup left out, if any. The manifest names them. */
+  omitted?: number
   /** pgBackRest label, where there is one. */
   label?: string
   /** On hold, by a person or by the shrink guard. */

@@ -4,7 +4,7 @@
  */
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
-import type { Artifact, Assertion, Content, Inventory, Manifest, Reference } from '../core/records.ts'
+import type { Artifact, Assertion, Content, Inventory, Manifest, Omission, Reference } from '../core/records.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { Gap } from '../core/log.ts'
 import type { Windows } from '../core/planning.ts'
@@ -39,7 +39,16 @@ export interface Preflight {
   versions: Record<string, string>
   /** Bytes of the source as it stands, for progress and plausibility. */
   estimateBytes: number
-  findings: (Finding & { required: boolean })[]
+  findings: PreflightFinding[]
+}
+
+export interface PreflightFinding extends Finding {
+  required: boolean
+  /**
+   * How a backup reports the check if it fails and is not required. By default it is a warning, which degrades the run.
+   * `note` is for advice on the setup: it is printed, and does not degrade. `byCapture` means that the capture reports the same.
+   */
+  report?: 'note' | 'byCapture'
 }
 
 export interface CaptureRequest {
@@ -95,6 +104,8 @@ export interface Captured {
   storedBytes?: number
   fileCount: number
   warnings: string[]
+  /** Data of the source that the backup does not contain. Collect it with `createOmissions`, and do not repeat it in `warnings`. */
+  omissions?: Omission[]
 }
 
 /** Gives the plain bytes of an artifact: downloaded, BLAKE3 compared, decrypted, decompressed; fails at the end if any does not fit. */

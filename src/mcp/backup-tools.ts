@@ -1,6 +1,7 @@
 /** The tools that take and verify recovery points, with the names and fields of Meridian's plan. */
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
+import { omissionSchema } from '../core/records.ts'
 import { requireRole } from '../access/roles.ts'
 import type { BackupResult } from '../contract/results.ts'
 import { surveyPlaces } from '../state/points.ts'
@@ -16,6 +17,8 @@ const taken = z.object({
   size_bytes: z.number().optional(),
   file_count: z.number().optional(),
   verified: z.boolean().optional(),
+  warnings: z.array(z.string()).optional(),
+  omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain; tell the user'),
 })
 
 export function addBackupTools(server: McpServer, parts: AgentParts): void {
@@ -29,10 +32,11 @@ export function addBackupTools(server: McpServer, parts: AgentParts): void {
       return { run: run.run, ...(result ? await describe(result) : { running: true }) }
     })
 
-  const describe = async ({ source: name, id, sizeBytes, proof }: BackupResult) => {
+  const describe = async ({ source: name, id, sizeBytes, proof, warnings, omissions = [] }: BackupResult) => {
     const point = (await surveyPlaces(services, config, name)).points.find((one) => one.id === id)
     const known = point && { created_at: point.createdAt, file_count: point.fileCount }
-    return { backup_id: id, size_bytes: sizeBytes, verified: proof?.ok === true, ...known }
+    const problems = { ...(warnings.length > 0 && { warnings }), ...(omissions.length > 0 && { omissions }) }
+    return { backup_id: id, size_bytes: sizeBytes, verified: proof?.ok === true, ...known, ...problems }
   }
 
   server.registerTool(

@@ -1,9 +1,10 @@
 /** The tools that say which recovery points there are, with the names and fields of Meridian's plan. */
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
+import { omissionSchema } from '../core/records.ts'
 import { POINT_KINDS } from '../contract/vocabulary.ts'
 import { newestFirst } from '../core/points.ts'
-import { surveyPlaces } from '../state/points.ts'
+import { omissionsOf, surveyPlaces } from '../state/points.ts'
 import { statsOf } from '../state/source-stats.ts'
 import { answered, sourceFor } from './answer.ts'
 import type { AgentParts } from './server.ts'
@@ -17,6 +18,7 @@ const listed = z.object({
   file_count: z.number(),
   verified: z.boolean(),
   description: z.string().optional(),
+  omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain'),
 })
 
 export function addListTools(server: McpServer, { config, services }: AgentParts): void {
@@ -38,10 +40,12 @@ export function addListTools(server: McpServer, { config, services }: AgentParts
         const { points } = await surveyPlaces(services, config, name === undefined ? undefined : sourceFor(config, name))
         const wanted = points.filter(({ kind, good }) => (backup_type === undefined || kind === backup_type) && (good || !verified_only))
         const backups = wanted.toSorted(newestFirst).slice(0, limit)
+        const omissions = await Promise.all(backups.map((point) => (point.omitted ? omissionsOf(services, config, point) : undefined)))
         return {
-          backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, good, description }) => ({
+          backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, good, description }, index) => ({
             ...{ id, source: of, backup_type: kind, created_at: createdAt, size_bytes: sizeBytes, file_count: fileCount, verified: good },
             ...(description !== undefined && { description }),
+            ...(omissions[index] && { omissions: omissions[index] }),
           })),
           total_count: wanted.length,
         }

@@ -1,4 +1,5 @@
 /** What a run came to, in words: for a terminal, the page and messages. */
+import { omissionLines } from '../core/omissions.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type {
   BackupResult,
@@ -33,12 +34,23 @@ export function outcomeLines(type: string, result: unknown): string[] {
   return result === undefined || !lines ? [] : lines(result).filter((line) => line !== undefined)
 }
 
-function backupLines({ id, storedBytes, seconds, warnings, proof, copies = [] }: BackupResult): (string | undefined)[] {
+function backupLines({
+  id,
+  storedBytes,
+  seconds,
+  warnings,
+  omissions,
+  notes = [],
+  proof,
+  copies = [],
+}: BackupResult): (string | undefined)[] {
   return [
     `Recovery point ${id}: ${bytes(storedBytes)} stored in ${span(seconds)}`,
     proof && `Verification ${proof.ok ? 'passed' : 'FAILED'}`,
     copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
     ...warnings.map((warning) => `Warning: ${warning}`),
+    ...omissionLines(omissions),
+    ...notes.map((note) => `Note: ${note}`),
   ]
 }
 

@@ -9,7 +9,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { firstOf } from '../core/places.ts'
 import { newestFirst } from '../core/points.ts'
 import { standingFailures } from '../core/proofs.ts'
-import type { PointSummary } from '../core/records.ts'
+import type { Omission, PointSummary } from '../core/records.ts'
 import { fillOf, type RepositoryFill } from '../core/repository-fill.ts'
 
 /** Opens the catalogue of a repository by its name. */
@@ -148,6 +148,15 @@ export async function openPoint(
     const has = await Promise.all(names.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
     return names.filter((_, index) => has[index])
   }
+}
+
+/** Reads the omissions of a recovery point from its manifest. Throws if no repository can provide the manifest. */
+export async function omissionsOf(
+  repositories: Repositories,
+  config: Config,
+  { source, id }: Pick<PointSummary, 'source' | 'id'>,
+): Promise<Omission[]> {
+  return (await openPoint(repositories, config, { source, id })).manifest.omissions ?? []
 }
 
 /** How long the last verified restore of the point took, with its checks. */

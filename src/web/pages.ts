@@ -5,7 +5,7 @@ import { HoldfastError, messageOf } from '../core/errors.ts'
 import { newestFirst } from '../core/points.ts'
 import { describeRun } from '../runs/describe.ts'
 import type { Overview } from '../state/overview.ts'
-import { surveyPlaces } from '../state/points.ts'
+import { omissionsOf, surveyPlaces } from '../state/points.ts'
 import { groupPage } from './pages/group.ts'
 import { overviewPage } from './pages/overview.ts'
 import { type Restorable, restorePage } from './pages/restore.ts'
@@ -26,7 +26,10 @@ export function addPages(server: FastifyInstance, { state, config, services, cli
     const overview = await state.read()
     const source = overview.sources.find(({ source }) => source === request.params.name)
     if (!source) throw unknown('source', request.params.name)
-    return asPage(reply, sourcePage(overview, source, act(request, overview)))
+    // The page must still open if the repository is unreachable. The health of the source reports that problem.
+    const omissions =
+      source.newest === undefined ? [] : await omissionsOf(services, config, { source: source.source, id: source.newest }).catch(() => [])
+    return asPage(reply, sourcePage(overview, source, act(request, overview), omissions))
   })
 
   server.get<{ Params: { name: string } }>('/sources/:name/restore', async (request, reply) => {

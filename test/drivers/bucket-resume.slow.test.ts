@@ -87,7 +87,7 @@ it('the steps of a backup hand on what was kept, by their heartbeats', async () 
   } as unknown as Services
   const { dump } = createBackupActivities(services)
   const id = await catalog.reserveId('orders', 'manual', new Date(), 'run')
-  const input = { source: 'orders', id, kind: 'manual' } as const
+  const input = { source: 'orders', id, kind: 'manual', versions: {} } as const
   const stopping = new AbortController()
   let last: unknown
   const heartbeat = (details: unknown) => {

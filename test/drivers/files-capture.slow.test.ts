@@ -128,7 +128,7 @@ describe('secrets', () => {
     const manifest = await take()
     expect(await storedIn(manifest)).toEqual(['.env.d/file', '.env.example', 'env.production', 'id_ed25519.pub', 'id_map.json'])
     expect(manifest.warnings).toEqual([])
-    expect(manifest.inventory?.['left out']).toMatchObject({ 'secrets by name': 7 })
+    expect(manifest.omissions).toMatchObject([{ cause: 'secret', count: 7, names: expect.arrayContaining(['.env', 'a/server.key']) }])
   })
 
   it('are left out by what a file holds, with all names of it, and a warning that names the rule and not the secret', async () => {
@@ -138,10 +138,9 @@ describe('secrets', () => {
     await put('plain', 'nothing')
     const manifest = await take()
     expect(await storedIn(manifest)).toEqual(['plain'])
-    expect(manifest.warnings).toEqual([
-      'left out, because it has a secret (private key): deploy/notes.txt',
-      'left out, because it has a secret (private key): deploy/other.txt',
-      'left out, because it has a secret (GitHub token): env.production',
+    expect(manifest.omissions).toMatchObject([
+      { cause: 'secret', reason: 'contains a secret: private key', names: ['deploy/notes.txt', 'deploy/other.txt'] },
+      { cause: 'secret', reason: 'contains a secret: GitHub token', names: ['env.production'] },
     ])
     expect(JSON.stringify(manifest)).not.toContain(TOKEN)
   })
@@ -165,7 +164,7 @@ describe('secrets', () => {
     await put('z', 'after')
     const manifest = await take()
     expect(await storedIn(manifest)).toEqual(['a', 'large.log', 'z'])
-    expect(manifest.warnings).toEqual(['left out, because it has a secret (GitHub token): larger.log'])
+    expect(manifest.omissions).toMatchObject([{ reason: 'contains a secret: GitHub token', names: ['larger.log'] }])
     const left: string[] = []
     for await (const { key } of repository.store.pendingUploads('')) left.push(key)
     expect(left).toEqual([])
@@ -197,7 +196,7 @@ describe('a tree that changes while it is read', () => {
       rmSync(join(root, 'z1'))
     })
     const manifest = await take({}, context)
-    expect(manifest.warnings).toEqual(['deleted before it was read: z1, z2, z2/in'])
+    expect(manifest.omissions).toMatchObject([{ cause: 'vanished', names: ['z1', 'z2', 'z2/in'] }])
     expect(await storedIn(manifest)).toEqual(['large'])
   })
 

@@ -136,7 +136,7 @@ it('a stream that disappears during the capture is a warning, and no failure of 
   const jsm = await nats.nc.jetstreamManager()
   const manifest = await take({ 'B/snapshot': () => jsm.streams.delete('A'), 'C/snapshot': () => jsm.streams.delete('C') })
   // Captured from the last to the first.
-  expect(manifest.warnings).toEqual(['C', 'A'].map((name) => `${name} was deleted during the backup, and is not in it`).filter(Boolean))
+  expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['C', 'A'] }))
   expect(Object.keys(manifest.inventory ?? {})).toEqual(['stream B'])
   expect(failures(await prove(manifest))).toEqual([])
 })

@@ -148,7 +148,7 @@ describe('a proof', () => {
 describe('a lens', () => {
   it('that cannot be captured is a warning and an outcome of its own, and the rest is captured', async () => {
     await cluster.query('drop schema lens_emo cascade', 'nexus')
-    const { artifacts, inventory, warnings } = await take()
+    const { artifacts, inventory, omissions } = await take()
     expect(artifacts.map(({ part, role, required }) => `${part} ${role} ${required}`)).toEqual([
       'globals globals true',
       'eventlog eventlog true',
@@ -161,7 +161,9 @@ describe('a lens', () => {
       'schema schema true',
     ])
     expect(inventory).toMatchObject({ 'part lens_emo': { outcome: 'failed' }, 'part lens_rel': { outcome: 'captured' } })
-    expect(warnings).toEqual([expect.stringMatching(/^Cannot back up lens_emo as a part of its own: .*no matching schemas/)])
+    expect(omissions).toMatchObject([
+      { cause: 'unavailable', reason: expect.stringContaining('no matching schemas'), names: ['the separate dump of lens_emo'] },
+    ])
   })
 
   it('is no part of a source that does not want it', async () => {

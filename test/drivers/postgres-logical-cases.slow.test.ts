@@ -264,9 +264,9 @@ describe('preflight', () => {
     })
     await looking
     expect(failures(assertions)).toEqual([])
-    expect(manifest.warnings).toEqual([
-      expect.stringContaining('passwords of roles are not backed up'),
-      expect.stringContaining('subscriptions not dumped'),
+    expect(manifest.omissions?.filter(({ cause }) => cause === 'unavailable').flatMap(({ names }) => names)).toEqual([
+      'role passwords',
+      'subscriptions',
     ])
     expect(seen.length).toBeGreaterThan(0)
     expect(seen.filter((line) => line.includes('p-e-e-k'))).toEqual([])

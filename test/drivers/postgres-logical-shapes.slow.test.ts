@@ -3,6 +3,7 @@ import { type AddressInfo, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { physicalOmissions } from '../../src/drivers/postgres-common/omissions.ts'
 import { openCluster, POSTGRES_BIN, postgresFolder, settingsLines } from '../../scripts/toolbox/postgres.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
@@ -260,6 +261,30 @@ describe('every shape of a dump proves equal', () => {
     await driver.destroy({ dir })
   })
 
+  it('records excluded tables, foreign tables and excluded parts, and the unlogged tables of a physical backup', async () => {
+    await cluster.query('create database omitting')
+    await cluster.query(
+      `create table kept (x int); create table audit (x int); create unlogged table cache (x int);
+       create foreign data wrapper nowhere; create server far foreign data wrapper nowhere; create foreign table remote (x int) server far`,
+      'omitting',
+    )
+    const connection = cluster.connection('omitting')
+    const { omissions } = await takePoint(
+      driverOf({ excludeTables: ['audit'], rolePasswords: false }, connection),
+      repository,
+      nextRequest(),
+    )
+    expect(omissions).toMatchObject([
+      { cause: 'configured', reason: 'excluded by the setting excludeTables', names: ['public.audit'] },
+      { cause: 'unsupported', names: ['public.remote'] },
+      { cause: 'configured', names: ['role passwords'] },
+    ])
+    expect(await physicalOmissions(connection, contextFor().signal)).toMatchObject([
+      { cause: 'unsupported', names: expect.arrayContaining(['omitting.public.cache']) },
+    ])
+    await cluster.query('drop database omitting with (force)')
+  })
+
   it('of a replica, with its unlogged tables left empty', async () => {
     await cluster.query('create unlogged table fast as select 1 as x', 'shop')
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-replica-'))
@@ -280,7 +305,9 @@ describe('every shape of a dump proves equal', () => {
         required: false,
         detail: expect.stringContaining('public.fast'),
       })
-      expect((await takePoint(driver, repository, nextRequest())).warnings).toEqual([expect.stringContaining('public.fast')])
+      expect((await takePoint(driver, repository, nextRequest())).omissions).toContainEqual(
+        expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }),
+      )
       const { assertions, rows } = await roundTrip(driver, 'select count(*)::int as n from fast')
       expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
     } finally {

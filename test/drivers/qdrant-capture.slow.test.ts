@@ -124,7 +124,7 @@ describe('a collection that is written to meanwhile', () => {
     await stage.client.deleteCollection('images')
     const manifest = await capture(request, made)
     await remove(request)
-    expect(manifest.warnings).toEqual(['images was deleted during the backup, and is not in it'])
+    expect(manifest.omissions).toMatchObject([{ cause: 'vanished', names: ['images'] }])
     expect(Object.keys(manifest.inventory ?? {}).filter((name) => name.includes('images'))).toEqual([])
     expect(failures(await stage.proof(manifest))).toEqual([])
     expect(await leftOn(stage.client)).toEqual([])
@@ -143,7 +143,7 @@ it('a collection that was removed before its snapshot is said to be lacking', as
   await removed
   const manifest = await capture(request, made)
   await remove(request)
-  expect(manifest.warnings).toEqual(['images was deleted during the backup, and is not in it'])
+  expect(manifest.omissions).toMatchObject([{ cause: 'vanished', names: ['images'] }])
   expect(await leftOn(stage.client)).toEqual([])
 })
 
@@ -161,7 +161,9 @@ it('an export that fails is a warning, or the end, as configured; the snapshot i
   await stage.configure({ compare: { digestUpTo: 0, sample: 0 } })
   await stage.server.fail(broken)
   const manifest = await stage.point()
-  expect(manifest.warnings[0]).toMatch(/^Cannot export docs: .*ordered/)
+  expect(manifest.omissions).toMatchObject([
+    { cause: 'unavailable', reason: expect.stringContaining('ordered'), names: ['the export of docs'] },
+  ])
   expect(manifest.artifacts.filter(({ role }) => role === 'export').map(({ part, required }) => [part, required])).toEqual([
     ['collections/images/export', false],
   ])

@@ -27,6 +27,7 @@ export function manifestOf(driver: string, request: CaptureRequest, captured: Ca
     encryption: { recipients: [] },
     parents: [],
     warnings: captured.warnings,
+    omissions: captured.omissions ?? [],
     workflowId: 'test',
     runId: 'test',
   }

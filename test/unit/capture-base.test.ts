@@ -42,11 +42,10 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
       limits: () => ({}),
       driver: async () => ({
         capabilities: { sharesObjects: true, incremental },
-        preflight: async () => ({ versions: {} }),
         capture: (_: unknown, request: CaptureRequest) => storeTables(store, tables, request),
       }),
     } as unknown as Services
-    const place = { source, kind, id: await catalog.reserveId(source, kind, new Date()) }
+    const place = { source, kind, versions: {}, id: await catalog.reserveId(source, kind, new Date()) }
     const staged = await inActivity(() => createCapture(services).capture(place))
     await inActivity(() => createPublishActivities(services).publish({ ...place, ...staged, tags: [], workflowId: 'w', runId: 'r' }))
     return (await catalog.readManifest(source, place.id)).manifest

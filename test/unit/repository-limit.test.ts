@@ -48,8 +48,8 @@ async function preflight(limit: { warn?: string; cap?: string } | undefined, kin
 
 describe('the preflight of a backup', () => {
   it('says nothing without a limit, or far from it', async () => {
-    expect(await preflight(undefined)).toEqual({ estimateBytes: 1, warnings: [] })
-    expect(await preflight({ warn: '7MB', cap: '9MB' })).toEqual({ estimateBytes: 1, warnings: [] })
+    expect(await preflight(undefined)).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
+    expect(await preflight({ warn: '7MB', cap: '9MB' })).toEqual({ estimateBytes: 1, versions: {}, warnings: [], notes: [] })
   })
 
   it('warns where the repository fills up, and refuses beyond the cap', async () => {

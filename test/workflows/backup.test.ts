@@ -59,6 +59,31 @@ test('a repository that fills up degrades the backup; beyond its cap nothing is 
   })
 })
 
+test('reports the warnings and notes of the preflight, and passes its versions to the capture', async () => {
+  const preflight = async () => ({ versions: { server: '17' }, warnings: ['collations: changed'], notes: ['data_checksums: off'] })
+  const inputs: unknown[] = []
+  const dump = async (input: unknown) => {
+    inputs.push(input)
+    return { attempt: 1, digest: 'd', sizeBytes: 1, storedBytes: 1, fileCount: 1, warnings: [] }
+  }
+  await stage.play(sourceFakes({ preflight, dump }), async () => {
+    const result = await (await start({})).result()
+    expect(result).toMatchObject({ outcome: 'degraded', warnings: ['collations: changed'], notes: ['data_checksums: off'] })
+    expect(inputs).toMatchObject([{ versions: { server: '17' } }])
+  })
+})
+
+test.each([
+  ['configured', 'success'],
+  ['secret', 'degraded'],
+])('an omission with the cause %s is reported, and the outcome is %s', async (cause, outcome) => {
+  const omissions = [{ cause, reason: 'a reason', count: 1, names: ['pitch.key'] }]
+  const dump = async () => ({ attempt: 1, digest: 'd', sizeBytes: 1, storedBytes: 1, fileCount: 1, warnings: [], omissions })
+  await stage.play(sourceFakes({ dump }), async () => {
+    expect(await (await start({})).result()).toMatchObject({ outcome, omissions })
+  })
+})
+
 test('what the operator gave with it goes into the point', async () => {
   const published: unknown[] = []
   await stage.play(sourceFakes({ publish: async (input) => published.push(input) }), async () => {

@@ -1,5 +1,6 @@
 /** backup, verify, prune: by hand what schedules do. */
 import type { Command } from 'commander'
+import { omissionLines } from '../../core/omissions.ts'
 import type { BackupResult, VerificationResult } from '../../contract/results.ts'
 import { PROOF_DEPTHS } from '../../contract/vocabulary.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
@@ -101,10 +102,22 @@ async function proveAll(context: CommandContext, source: string, point: string |
   })
 }
 
-function backupLines({ id, storedBytes, seconds, warnings, proof, copies = [], pruned }: BackupResult): (string | undefined)[] {
+function backupLines({
+  id,
+  storedBytes,
+  seconds,
+  warnings,
+  omissions,
+  notes = [],
+  proof,
+  copies = [],
+  pruned,
+}: BackupResult): (string | undefined)[] {
   return [
     `Recovery point ${id}: ${bytes(storedBytes)} in ${seconds.toFixed(1)} s`,
     ...warnings.map((warning) => `warning: ${warning}`),
+    ...omissionLines(omissions),
+    ...notes.map((note) => `note: ${note}`),
     proof && `Verification (${proof.depth}): ${proof.ok ? 'passed' : 'FAILED'}`,
     copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
     ...prunedLines(pruned),

@@ -1,5 +1,6 @@
 /** list, show, delete, hold: recovery points as the repository has them. */
 import type { Command } from 'commander'
+import { omissionLines } from '../../core/omissions.ts'
 import type { Survey } from '../../catalog/survey.ts'
 import { loadConfig } from '../../config/load.ts'
 import { shortRecipient } from '../../core/age-recipients.ts'
@@ -194,6 +195,7 @@ function manifestLines(manifest: Manifest): (string | undefined)[] {
     ...manifest.artifacts.map((a) => `artifact ${a.part} (${a.role}): ${bytes(a.storedBytes)}, blake3 ${a.blake3.slice(0, 16)}…`),
     ...Object.entries(manifest.versions).map(([name, version]) => `version ${name}: ${version}`),
     ...manifest.warnings.map((warning) => `warning: ${warning}`),
+    ...omissionLines(manifest.omissions),
   ]
 }
 

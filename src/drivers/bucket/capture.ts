@@ -1,6 +1,7 @@
 /** The capture: the listing beside the index of the base, what is new into packs, and a line of the index for every object. */
 import { buffer } from 'node:stream/consumers'
 import { Readable } from 'node:stream'
+import { createOmissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { bytesOf } from '../../core/duration.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -18,7 +19,7 @@ import { createPacks } from './packs.ts'
 import { openPart } from './part-writer.ts'
 import { type OpenObject, openObject, type Reading, readingOf, tagsOf } from './read-object.ts'
 import { forgottenWarning } from './seaweedfs.ts'
-import { selectionOf } from './selection.ts'
+import { recordingSelection, selectionSettings } from './selection.ts'
 import { sideBySide } from './side-by-side.ts'
 import { createTally } from './tally.ts'
 
@@ -32,7 +33,7 @@ interface Found {
 }
 
 /** What became of one key of the listing. */
-type Taken = { known: Packed } | { object: OpenObject; changed: boolean } | 'gone'
+type Taken = { known: Packed } | { object: OpenObject; changed: boolean } | { gone: string }
 
 export async function capture(origin: Origin, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
   try {
@@ -62,9 +63,10 @@ async function captureFrom(
   const index = openPart(sink, INDEX, 'index')
   const tally = createTally()
   const used = new Set<string>()
-  /** Deleted or written anew between the listing and the reading. */
+  const omissions = createOmissions()
+  /** Written anew between the listing and the reading. */
   let moved = 0
-  const found = beside(selected(list(bucket, config, context), selectionOf(config)), base.entries, earlier.entries)
+  const found = beside(selected(list(bucket, config, context), recordingSelection(config, omissions)), base.entries, earlier.entries)
   const ahead = {
     width: config.concurrency,
     weight: ({ listed, known }: Found) => (known ? 0 : listed.size),
@@ -73,7 +75,7 @@ async function captureFrom(
   try {
     for await (const taken of inOrder(found, ahead, (one) => take(reading, one))) {
       context.signal.throwIfAborted()
-      if (taken === 'gone') moved += 1
+      if ('gone' in taken) omissions.add(VANISHED, [taken.gone])
       else {
         if ('changed' in taken && taken.changed) moved += 1
         const entry = 'known' in taken ? taken.known : await packs.add(taken.object)
@@ -85,7 +87,9 @@ async function captureFrom(
     }
     await packs.end()
     const own = [await index.end(), ...packs.artifacts, ...earlier.packs.filter(({ part }) => used.has(part))]
-    return captured(time, own, base.packs(used), tally, [...base.warnings, ...forgottenWarning(bucket), ...movedWarning(moved)])
+    const warnings = [...base.warnings, ...forgottenWarning(bucket), ...movedWarning(moved)]
+    const consistency = { time, selection: selectionSettings(config) }
+    return { ...captured(consistency, own, base.packs(used), tally, warnings), omissions: omissions.list() }
   } catch (error) {
     await packs.abandon(error)
     await index.abandon(error)
@@ -94,7 +98,7 @@ async function captureFrom(
 }
 
 function captured(
-  time: string,
+  consistency: Captured['consistency'],
   own: Artifact[],
   taken: Artifact[],
   tally: ReturnType<typeof createTally>,
@@ -103,7 +107,7 @@ function captured(
   const { objects, bytes } = tally
   return {
     artifacts: [...own, ...taken],
-    consistency: { time },
+    consistency,
     inventory: { objects: tally.facts() },
     counts: { objects },
     sizeBytes: bytes,
@@ -140,7 +144,7 @@ async function take(reading: Reading, { listed, known }: Found): Promise<Taken> 
   if (known)
     return { known: { ...known, tags: reading.tags ? await tagsOf(reading.bucket, known.key, known.version, reading.signal) : known.tags } }
   const object = await openObject(reading, listed.key)
-  if (!object) return 'gone'
+  if (!object) return { gone: listed.key }
   const changed = object.facts.etag !== listed.etag
   if (object.facts.size > SMALL) return { object, changed }
   return { object: { ...object, body: once(await buffer(Readable.from(object.body))) }, changed }

@@ -2,6 +2,7 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { isDeepStrictEqual } from 'node:util'
+import { createOmissions, type Omissions, VANISHED } from '../../core/omissions.ts'
 import { bytesOf } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
@@ -17,7 +18,7 @@ import { openPart } from './part-writer.ts'
 import { putObject, type Written } from './put-object.ts'
 import { compared, factsOfVersion, openObject, orGone, type Reading, readingOf, tagsOf } from './read-object.ts'
 import { forgottenWarning } from './seaweedfs.ts'
-import { selectionOf } from './selection.ts'
+import { recordingSelection, selectionOf, selectionSettings } from './selection.ts'
 import { type Row, sideBySide } from './side-by-side.ts'
 import { createTally } from './tally.ts'
 import { listVersions, type Version } from './version-listing.ts'
@@ -32,7 +33,8 @@ interface Work {
   there: Bucket
   reading: Reading
   context: DriverContext
-  count: { copied: number; bytes: number; gone: number; marked: number; surplus: number }
+  omissions: Omissions
+  count: { copied: number; bytes: number; marked: number; surplus: number }
 }
 
 export async function captureCopies(
@@ -45,8 +47,8 @@ export async function captureCopies(
   return withBucket(origin, (from) =>
     withBucket(copies.origin, (there) => {
       const reading = readingOf(origin.config, from, context.signal)
-      const count = { copied: 0, bytes: 0, gone: 0, marked: 0, surplus: 0 }
-      return captureWith({ origin, copies, from, there, reading, context, count }, request, sink)
+      const count = { copied: 0, bytes: 0, marked: 0, surplus: 0 }
+      return captureWith({ origin, copies, from, there, reading, context, count, omissions: createOmissions() }, request, sink)
     }),
   )
 }
@@ -56,14 +58,15 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
   const { config } = origin
   const time = new Date().toISOString()
   const base = await baseEntries<Versioned>(request, 'at')
-  const takes = selectionOf(config)
+  const takes = recordingSelection(config, work.omissions)
+  const isSelected = selectionOf(config)
   const rows = sideBySide({
     listed: list(from, config, context),
     known: base.entries,
     copy: latest(listVersions(there, { below: copies.below, prefix: config.prefix }, context)),
   })
   async function* selected(): AsyncGenerator<Three> {
-    for await (const row of rows) if (takes(row.key)) yield row
+    for await (const row of rows) if (row.listed ? takes(row.key) : isSelected(row.key)) yield row
   }
   const index = openPart(sink, INDEX, 'index')
   const tally = createTally()
@@ -81,13 +84,14 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
     const artifact = await index.end()
     return {
       artifacts: [artifact],
-      consistency: { time },
+      consistency: { time, selection: selectionSettings(config) },
       inventory: { objects: tally.facts(), copies: factsOfCopies(copies) },
       counts: { objects: tally.objects },
       sizeBytes: tally.bytes,
       storedBytes: artifact.storedBytes + count.bytes,
       fileCount: tally.objects,
       warnings: [...base.warnings, ...warningsOf(work)],
+      omissions: work.omissions.list(),
     }
   } catch (error) {
     await index.abandon(error)
@@ -98,7 +102,6 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
 function warningsOf({ count, from, there }: Work): string[] {
   return [
     ...forgottenWarning(from),
-    ...(count.gone > 0 ? [`${count.gone} objects were deleted during the backup, and are not in it`] : []),
     ...(count.surplus > 0 ? [`${there.title} has ${count.surplus} objects that do not come from this source: they were not touched`] : []),
   ]
 }
@@ -122,7 +125,7 @@ async function take(work: Work, { key, listed, known, copy }: Three): Promise<Ve
   const facts = await factsOfVersion(reading, key)
   if (facts && copy && (await isCopy(work, facts, copy))) return { ...facts, at: { version: copy.version, etag: copy.etag } }
   const made = facts && (await copyOne(work, facts))
-  if (!made) count.gone += 1
+  if (!made) work.omissions.add(VANISHED, [key])
   return made
 }
 

@@ -7,7 +7,7 @@ import { entriesOf, type Facts } from './entries.ts'
 import { readIndex } from './indexed.ts'
 import { destinationOf } from './into.ts'
 import { type Listed, list } from './listing.ts'
-import { picksOf, selectionOf } from './selection.ts'
+import { picksOf, recordedSelection, selectionOf } from './selection.ts'
 import { sideBySide } from './side-by-side.ts'
 
 const NAMED = 20
@@ -17,13 +17,14 @@ export async function diff(origin: Origin, manifest: Manifest, choice: RestoreCh
   const { mode } = destinationOf(origin, choice)
   // What is asked for has to be in the point: that the bucket has it is not enough.
   const [selected, ofPoint, ofBucket] = [selectionOf(config), picksOf(choice.parts), picksOf(choice.parts)]
+  const recorded = recordedSelection(manifest)
   const target = `the live bucket ${config.bucket} (only keys, sizes and ETags were compared, not metadata and tags)`
   const difference: Difference = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
   return withBucket(origin, async (bucket) => {
     const index = entriesOf<Facts>(await readIndex({ manifest, source, context }))
     const rows = sideBySide({ entry: index, listed: live(bucket, config.prefix, context) })
     for await (const { key, entry, listed } of rows) {
-      if (!selected(key) || !(entry ? ofPoint : ofBucket).takes(key)) continue
+      if (!selected(key) || !recorded(key) || !(entry ? ofPoint : ofBucket).takes(key)) continue
       const { change, why } = changeOf(entry, listed)
       if (change === 'removed' && mode !== 'replace') continue
       difference[change] += 1

@@ -1,5 +1,6 @@
 /** A restore over the bucket: the whole point is read first, then what differs is written, and last what is too many is deleted. */
 import { join } from 'node:path'
+import { recordedSelection } from './selection.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { type Asked, requireConfirmed } from '../common/confirm.ts'
 import { makeOwnFolder, removeOwnFolder } from '../common/own-folder.ts'
@@ -60,7 +61,14 @@ export function createLive(origin: Origin): LiveRestore {
       requireConfirmed(manifest, confirm, await asked(choice))
       try {
         await makeOwnFolder(dir)
-        return await putBack(origin, contentsOf(origin, { manifest, source, context }, choice), context, dir, choice)
+        return await putBack(
+          origin,
+          contentsOf(origin, { manifest, source, context }, choice),
+          context,
+          dir,
+          choice,
+          recordedSelection(manifest),
+        )
       } catch (error) {
         throw context.signal.aborted
           ? new HoldfastError('CANCELLED', `the restore into ${origin.config.bucket} was cancelled`, {

@@ -27,6 +27,8 @@ interface Work {
   dir: string
   /** Of the point and of the bucket. */
   takes: Takes
+  /** The selection at the time of the backup. Live keys outside it are not deleted. */
+  recorded: Takes
 }
 
 export async function putBack(
@@ -35,12 +37,13 @@ export async function putBack(
   context: DriverContext,
   dir: string,
   choice: RestoreChoice,
+  recorded: Takes,
 ): Promise<Swapped> {
   const to = destinationOf(origin, choice)
   await contents.fetchIndex(indexIn(dir))
   const takes = takesOf(origin.config, choice.parts)
   return withBucket(to.origin, async (bucket) => {
-    const work: Work = { to, bucket, context, dir, takes }
+    const work: Work = { to, bucket, context, dir, takes, recorded }
     const surplus = join(dir, 'surplus')
     await writeFile(surplus, '')
     const { signal } = context
@@ -76,10 +79,10 @@ const notEmpty = ({ title }: Bucket, key: string) =>
   })
 
 /** The index beside the listing. */
-async function* pairs({ to, bucket, context, dir, takes }: Work) {
+async function* pairs({ to, bucket, context, dir, takes, recorded }: Work) {
   const place = { below: to.below, prefix: to.origin.config.prefix }
   const rows = sideBySide({ entry: entriesIn(indexIn(dir)), listed: list(bucket, place, context) })
-  for await (const row of rows) if (takes(row.key)) yield row
+  for await (const row of rows) if (takes(row.key) && (row.entry || recorded(row.key))) yield row
 }
 
 /** What has to be written; keys that only the bucket has go to the list of what is too many. */

@@ -1,5 +1,7 @@
 /** Which keys are meant: by themselves, by a prefix that ends in "/", or by a glob. */
 import picomatch from 'picomatch'
+import { excludedBy, type Omissions } from '../../core/omissions.ts'
+import type { Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { BucketSourceConfig } from './config.ts'
 
@@ -17,6 +19,30 @@ function compile(text: string): Takes {
 export function selectionOf({ include, exclude }: Pick<BucketSourceConfig, 'include' | 'exclude'>): Takes {
   const [taken, left] = [include.map(compile), exclude.map(compile)]
   return (key) => (taken.length === 0 || taken.some((fits) => fits(key))) && !left.some((fits) => fits(key))
+}
+
+type Settings = Pick<BucketSourceConfig, 'prefix' | 'include' | 'exclude'>
+
+/** Returns the settings that select keys. A manifest stores them as `consistency.selection`. */
+export const selectionSettings = ({ prefix, include, exclude }: Settings): Settings => ({ prefix, include, exclude })
+
+/** Returns the selection as it was at the time of the backup. A restore must not delete keys outside it. */
+export function recordedSelection({ consistency }: Manifest): Takes {
+  const settings = consistency['selection'] as Settings | undefined
+  if (!settings) return () => true
+  const takes = selectionOf(settings)
+  return (key) => key.startsWith(settings.prefix) && takes(key)
+}
+
+/** Returns the selection for a backup, which records each key that it rejects. */
+export function recordingSelection(config: Settings, omissions: Omissions): Takes {
+  if (config.prefix !== '') omissions.add(excludedBy('prefix'), [`all keys outside ${config.prefix}`])
+  const takes = selectionOf(config)
+  return (key) => {
+    if (takes(key)) return true
+    omissions.add(excludedBy('include or exclude'), [key])
+    return false
+  }
 }
 
 /** What the source selects, and of that what the parts mean. */

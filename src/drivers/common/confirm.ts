@@ -1,4 +1,5 @@
 /** Nothing is replaced before somebody has named it by its fingerprint. */
+import { omissionLines } from '../../core/omissions.ts'
 import { restoreInPlace } from '../../core/commands.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { span } from '../../core/readable.ts'
@@ -30,4 +31,13 @@ export function confirmMismatch(
 /** Throws CONFIRM_MISMATCH. */
 export function requireConfirmed(manifest: Manifest, confirm: string, asked: Asked): void {
   if (confirm !== asked.fingerprint) throw confirmMismatch(manifest, confirm, asked)
+}
+
+/** Appends the omissions of the recovery point to a request for confirmation, one per line. Returns any other error unchanged. */
+export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest, 'omissions'>): unknown {
+  if (!(error instanceof HoldfastError) || error.code !== 'CONFIRM_MISMATCH' || omissions.length === 0) return error
+  const lines = omissionLines(omissions.map(({ next: _, ...omission }) => omission))
+  const message = [error.message, 'The backup left out the following, so the restore cannot bring it back:', ...lines].join('\n')
+  const { object, next, details } = error
+  return new HoldfastError(error.code, message, { ...(object !== undefined && { object }), next, details })
 }

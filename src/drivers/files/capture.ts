@@ -1,8 +1,9 @@
 /** One capture: the tree as a tar stream and its index, both stored as they pass; nothing of it stands on a disk meanwhile. */
 import { PassThrough, Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import type { Artifact } from '../../core/records.ts'
+import type { Artifact, Omission } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
 import { type Archived, archive, type Left } from './archive.ts'
@@ -11,8 +12,9 @@ import { createCount, type Counts, inventoryOf } from './count.ts'
 import { type Entry, lineOf } from './entries.ts'
 import { commitTree, repositoryOf, stateOf } from './git.ts'
 import { type InnerEncryption, wrapped } from './gpg.ts'
-import { listed } from './names.ts'
-import { selectionOf } from './selection.ts'
+import { listed, shown } from './names.ts'
+import { secretContent } from './secret-omissions.ts'
+import { selectionOf, selectionSettings } from './selection.ts'
 import { nothingPassed, type Passed, walk } from './walk.ts'
 
 export const TREE = 'tree.tar'
@@ -35,12 +37,13 @@ export async function capture(
     const { counts, indexDigest, artifacts } = taken
     return {
       artifacts,
-      consistency: { time, root, ...(git && { git }) },
-      inventory: inventoryOf(counts, indexDigest, { passed: taken.passed, found: taken.secrets.length, ...(git && { git }) }),
+      consistency: { time, root, selection: selectionSettings(config), ...(git && { git }) },
+      inventory: inventoryOf(counts, indexDigest, git),
       counts: { files: counts.files },
       sizeBytes: counts.bytes,
       fileCount: counts.files,
       warnings: [...warnings, ...warningsOf(config, taken)],
+      omissions: omissionsOf(taken),
     }
   } catch (error) {
     throw orCancelled(error, signal, `the capture of ${root}`, root)
@@ -195,14 +198,17 @@ function drain(stream: PassThrough): Promise<void> {
   })
 }
 
-function warningsOf({ include }: FilesSourceConfig, { archived, passed, secrets, counts }: Taken): string[] {
-  const { changed, more, vanished, vanishedCount } = archived
+function omissionsOf({ archived, passed: { omissions }, secrets }: Taken): Omission[] {
+  for (const { path, rule } of secrets) omissions.add(secretContent(rule), [shown(path)])
+  omissions.add(VANISHED, archived.vanished.map(shown), archived.vanishedCount)
+  return omissions.list()
+}
+
+function warningsOf({ include }: FilesSourceConfig, { archived, passed, counts }: Taken): string[] {
+  const { changed, more } = archived
   const unmatched = (include ?? []).filter((pattern) => !passed.matched.has(pattern))
   return [
-    ...secrets.map(({ path, rule }) => `left out, because it has a secret (${rule}): ${listed([path])}`),
     ...(changed.length > 0 ? [`changed while it was read, and may be inconsistent: ${listed(changed)}${more ? ', and more' : ''}`] : []),
-    ...(vanishedCount > 0 ? [`deleted before it was read: ${listed(vanished, vanishedCount)}`] : []),
-    ...(passed.devices > 0 ? [`left out, because they are devices: ${passed.devices}`] : []),
     ...(unmatched.length > 0 ? [`nothing matches ${unmatched.join(', ')} of include`] : []),
     ...(counts.files === 0 ? ['there was no file to back up'] : []),
   ]

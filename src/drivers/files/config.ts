@@ -62,7 +62,7 @@ export const filesSource = z.strictObject({
         .boolean()
         .default(true)
         .describe('search all files for private keys and tokens, and leave out those that have any, with a warning'),
-      allow: globs.default([]).describe('files and folders to back up in any case'),
+      allow: globs.default([]).describe('files and folders to back up even if they look like secrets; ["*"] backs up all'),
     })
     .prefault({}),
   git: z

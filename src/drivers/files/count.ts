@@ -2,7 +2,6 @@
 import type { Inventory } from '../../core/records.ts'
 import type { Entry } from './entries.ts'
 import type { GitState } from './git.ts'
-import type { Passed } from './walk.ts'
 
 export interface Counts {
   files: number
@@ -28,18 +27,10 @@ export function createCount(): { counts: Counts; add(entry: Pick<Entry, 'type' |
   }
 }
 
-interface About {
-  passed: Passed
-  /** Files that were left out for what they hold. */
-  found: number
-  git?: GitState
-}
-
-export function inventoryOf(counts: Counts, digest: string, { passed, found, git }: About): Inventory {
+export function inventoryOf(counts: Counts, digest: string, git?: GitState): Inventory {
   return {
     tree: { ...counts },
     index: { digest },
-    'left out': { excluded: passed.excluded, 'secrets by name': passed.secrets, 'secrets by content': found },
     ...(git && { git: { ...git } }),
   }
 }

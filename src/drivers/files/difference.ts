@@ -4,11 +4,12 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Difference } from '../driver.ts'
 import { sideBySide } from './compare.ts'
 import type { Entry } from './entries.ts'
-import { below, shown } from './names.ts'
+import { ancestorsOf, below, shown } from './names.ts'
+import { matchAbove } from './patterns.ts'
 import { type Picks, picked } from './picks.ts'
 import { SecretScan } from './secrets.ts'
 import { EVERYTHING, type Selection } from './selection.ts'
-import { isGone, lookAt, nothingPassed, statTree } from './walk.ts'
+import { entryAt, fits, isGone, lookAt, nothingPassed, statTree } from './walk.ts'
 
 export type Change =
   | { change: 'added'; wanted: Entry }
@@ -21,23 +22,30 @@ export type Change =
 export interface Comparing {
   root: string
   selection: Selection
+  /** The selection at the time of the backup. Live files outside it are kept, even if the source selects them now. */
+  recorded: Selection
   picks: Picks
   entries: AsyncIterable<Entry>
 }
 
 /** In the order of a walk; the root itself is not among them. */
-export async function* changesOf({ root, selection, picks, entries }: Comparing): AsyncGenerator<Change> {
+export async function* changesOf({ root, selection, recorded, picks, entries }: Comparing): AsyncGenerator<Change> {
   const live = (await lookAt(root, '.')) ? statTree(root, selection) : nothing()
   const there = only(live, ({ path }) => path !== '.' && picks.takes(path))
   const wanted = only(picked(entries, picks), ({ path }) => path !== '.')
   for await (const pair of sideBySide(wanted, there)) {
-    const { wanted: one, there: other } = pair
+    const { wanted: one } = pair
+    // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
+    const other = pair.there ?? (one && one.type !== 'folder' ? await entryAt(root, one.path) : undefined)
     if (one && other) {
       const why = await differs(root, one, other)
       yield why === undefined ? { change: 'same', wanted: one, there: other } : { change: 'changed', wanted: one, there: other, why }
     } else if (one) yield { change: 'added', wanted: one }
     else if (other && picks.chosen(other.path))
-      yield { change: (await isSecret(root, selection, other)) ? 'kept' : 'removed', there: other }
+      yield {
+        change: (await wasOmitted(root, recorded, other)) || (await isSecret(root, selection, other)) ? 'kept' : 'removed',
+        there: other,
+      }
   }
 }
 
@@ -76,6 +84,15 @@ async function digestBelow(root: string, entry: Entry): Promise<string> {
   const hasher = new Blake3Hasher()
   for await (const bytes of read(root, entry)) hasher.update(bytes)
   return hasher.digest('hex')
+}
+
+/** True if a backup with this selection leaves out the live entry. */
+async function wasOmitted(root: string, selection: Selection, entry: Entry): Promise<boolean> {
+  const { path, type } = entry
+  if (selection.leftOut(path, type) || ancestorsOf(path).some((folder) => selection.leftOut(folder, 'folder'))) return true
+  if (selection.include && matchAbove(selection.include, path) === undefined) return true
+  if (selection.age && type !== 'folder' && !(await fits(root, path, selection.age))) return true
+  return isSecret(root, selection, entry)
 }
 
 async function isSecret(root: string, selection: Selection, entry: Entry): Promise<boolean> {
@@ -117,5 +134,5 @@ export async function isWhole(comparing: Comparing): Promise<boolean> {
     if (change === 'kept') return false
     if (change !== 'added') seen += 1
   }
-  return seen === all && passed.devices + passed.sockets === 0
+  return seen === all && passed.omissions.list().length === 0
 }

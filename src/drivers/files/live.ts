@@ -9,12 +9,16 @@ import { requireFolder } from './confirm.ts'
 import { differenceOf } from './difference.ts'
 import { indexOf, type Point } from './fill.ts'
 import { picksOf } from './picks.ts'
-import { selectionOf } from './selection.ts'
+import { recordedSelection, selectionOf } from './selection.ts'
 import { requireSpace } from './space.ts'
 import { type Goal, modeOf, swapIn } from './swap.ts'
 import { fingerprintOf, placeOf } from './target.ts'
 
-const goalOf = (config: FilesSourceConfig): Goal => ({ root: config.root, selection: selectionOf(config) })
+const goalOf = (config: FilesSourceConfig, manifest: Manifest): Goal => ({
+  root: config.root,
+  selection: selectionOf(config),
+  recorded: recordedSelection(manifest),
+})
 
 export function createLive(config: FilesSourceConfig): LiveRestore {
   return {
@@ -31,7 +35,7 @@ export function createLive(config: FilesSourceConfig): LiveRestore {
       return { database: place.root, oid: token, bytes: manifest.sizeBytes }
     },
     swap: (manifest, confirm, oid, filling) =>
-      swapIn(goalOf(config), manifest, { confirm, ...(oid !== undefined && { token: oid }) }, filling),
+      swapIn(goalOf(config, manifest), manifest, { confirm, ...(oid !== undefined && { token: oid }) }, filling),
     removeAside: async (manifest) => removeAside(await placeOf(config.root), manifest.id),
   }
 }
@@ -46,8 +50,7 @@ export async function diff(
   const point: Point = { manifest, source, gpg: config.gpg, context }
   const { root } = await placeOf(config.root)
   const picks = await picksOf(choice.parts, () => indexOf(point))
-  const selection = selectionOf(config)
-  const found = await differenceOf({ root, selection, picks, entries: indexOf(point) }, root)
+  const found = await differenceOf({ ...goalOf(config, manifest), root, picks, entries: indexOf(point) }, root)
   return modeOf(choice) === 'replace'
     ? found
     : { ...found, removed: 0, changes: found.changes.filter(({ change }) => change !== 'removed') }

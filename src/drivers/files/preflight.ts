@@ -53,6 +53,7 @@ function selected({ root }: FilesSourceConfig, files: number, all: boolean): Fin
     name: 'files',
     ok,
     required: false,
+    report: 'byCapture',
     detail: ok ? `${files}${all ? '' : ' and more'} below ${root}` : `${root} has no files to back up`,
     next: 'check root, include and exclude of the source',
   }
@@ -66,6 +67,7 @@ function unmatched({ include = [] }: FilesSourceConfig, matched: ReadonlySet<str
     name: 'include',
     ok: empty.length === 0,
     required: false,
+    report: 'byCapture',
     detail: empty.length === 0 ? 'every pattern matches' : `nothing matches ${empty.join(', ')}`,
     next: 'correct include of the source',
   }

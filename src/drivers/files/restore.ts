@@ -8,7 +8,7 @@ import type { ArtifactSource, DriverContext, Restored, RestoreChoice } from '../
 import type { FilesSourceConfig } from './config.ts'
 import { fillAside, removeAside } from './aside.ts'
 import { entriesIn, fetchIndex, fillTree, indexOf, type Point } from './fill.ts'
-import { EVERYTHING } from './selection.ts'
+import { EVERYTHING, recordedSelection } from './selection.ts'
 import { requireSpace } from './space.ts'
 import { requireEmpty, swapIn } from './swap.ts'
 import { fingerprintOf, type Place, placeOf, removeNote } from './target.ts'
@@ -61,7 +61,7 @@ async function restoreInto(
   const choice: RestoreChoice = { mode, ...(parts && { parts }) }
   await requireSpace(place.inside ? place.root : dirname(place.root), manifest)
   const picks = await picksOf(parts, () => indexOf(point))
-  const goal = { root: place.root, selection: EVERYTHING }
+  const goal = { root: place.root, selection: EVERYTHING, recorded: recordedSelection(manifest) }
   if (mode === 'empty') await requireEmpty(place, { ...goal, picks, entries: indexOf(point) })
   const { token } = await fillAside(point, place, choice)
   try {

@@ -1,15 +1,20 @@
 /** Which files of the root belong to the source: what is included, but for what is excluded, is a secret by its name, or has another age. */
+import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
+import type { Manifest } from '../../core/records.ts'
 import { seconds } from '../../core/duration.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { asText, type BytePath } from './names.ts'
 import { matchAbove, type Patterns, patternsOf } from './patterns.ts'
+import { secretName } from './secret-omissions.ts'
 import type { MemberType } from './tar-header.ts'
 
 export interface Selection {
   /** Undefined where everything is included. */
   include: Patterns | undefined
   /** Why the path is left out with all that is below it; undefined where it is not. */
-  leftOut(path: BytePath, type: MemberType): 'excluded' | 'secret' | undefined
+  leftOut(path: BytePath, type: MemberType): 'excluded' | 'own' | 'secret' | undefined
+  /** The reason to record if `leftOut` returns `secret`. */
+  secretName: OmissionReason
   /** Whether the contents of the file are looked at for secrets. */
   scanned(path: BytePath): boolean
   /** Modified between these moments, in nanoseconds since 1970. */
@@ -21,7 +26,13 @@ const OWN = /^\.holdfast_(restore|pre_restore)_[^/]*(\/|$)/
 export const ownName = (kind: 'restore' | 'pre_restore', rest: string): string => `.holdfast_${kind}_${rest}`
 
 /** Everything of a tree: what a restored one is compared by. */
-export const EVERYTHING: Selection = { include: undefined, leftOut: () => undefined, scanned: () => false, age: undefined }
+export const EVERYTHING: Selection = {
+  include: undefined,
+  leftOut: () => undefined,
+  secretName: excludedBy('secrets.exclude'),
+  scanned: () => false,
+  age: undefined,
+}
 
 type Config = Pick<FilesSourceConfig, 'include' | 'exclude' | 'secrets' | 'maxAge' | 'minAge'>
 
@@ -34,15 +45,28 @@ export function selectionOf({ include, exclude, secrets, maxAge, minAge }: Confi
   return {
     include: wanted,
     leftOut(path, type) {
-      if (excluded.match(path) !== undefined || OWN.test(asText(path))) return 'excluded'
+      if (excluded.match(path) !== undefined) return 'excluded'
+      if (OWN.test(asText(path))) return 'own'
       // A folder may well be called .env: what is in it is looked at by its own names.
       if (type === 'folder' || secret.match(path) === undefined) return undefined
       return matchAbove(allowed, path) === undefined ? 'secret' : undefined
     },
+    secretName: secretName({ secrets }),
     scanned: (path) => secrets.detect && matchAbove(allowed, path) === undefined,
     age:
       maxAge === undefined && minAge === undefined
         ? undefined
         : { ...(maxAge !== undefined && { from: before(maxAge) }), ...(minAge !== undefined && { to: before(minAge) }) },
   }
+}
+
+/** Returns the settings that select files. A manifest stores them as `consistency.selection`. */
+export function selectionSettings({ include, exclude, secrets, maxAge, minAge }: Config): Config {
+  return { exclude, secrets, ...(include && { include }), ...(maxAge && { maxAge }), ...(minAge && { minAge }) }
+}
+
+/** Returns the selection as it was at the time of the backup. */
+export function recordedSelection({ consistency }: Manifest): Selection {
+  const settings = consistency['selection'] as Config | undefined
+  return settings ? selectionOf(settings, Date.parse(consistency.time)) : EVERYTHING
 }

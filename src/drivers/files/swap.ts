@@ -35,6 +35,8 @@ import {
 export interface Goal {
   root: string
   selection: Selection
+  /** The selection at the time of the backup. */
+  recorded: Selection
 }
 
 /** Over a live folder what is not in the point goes, but a single file is asked for by itself. */
@@ -102,9 +104,9 @@ export async function requireEmpty({ root, stat: there }: Place, comparing: Comp
   }
 }
 
-async function comparingOf({ root, selection }: Goal, dir: string, { parts }: RestoreChoice): Promise<Comparing> {
+async function comparingOf({ root, selection, recorded }: Goal, dir: string, { parts }: RestoreChoice): Promise<Comparing> {
   const entries = () => entriesIn(indexIn(dir))
-  return { root, selection, picks: await picksOf(parts, entries), entries: entries() }
+  return { root, selection, recorded, picks: await picksOf(parts, entries), entries: entries() }
 }
 
 /** Between the two renames nothing stands under the name: a kernel's exchange of two names is not to be had from here. */

@@ -1,6 +1,7 @@
 /** A walk over a tree: a folder before what it holds, the names of a folder in the order of their bytes. */
 import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
+import { createOmissions, excludedBy, type OmissionReason, type Omissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Entry, entryOfStat } from './entries.ts'
 import { below, type BytePath, join, pathBelow, shown } from './names.ts'
@@ -12,19 +13,14 @@ export interface Found {
   type: MemberType
 }
 
-/** What a walk passed over, counted as it goes. */
+/** The paths that a walk skipped, and the patterns that it used. */
 export interface Passed {
-  excluded: number
-  secrets: number
-  /** What a backup cannot hold. */
-  devices: number
-  /** They hold nothing. */
-  sockets: number
+  omissions: Omissions
   /** Patterns of `include` that something matched. */
   matched: Set<string>
 }
 
-export const nothingPassed = (): Passed => ({ excluded: 0, secrets: 0, devices: 0, sockets: 0, matched: new Set() })
+export const nothingPassed = (): Passed => ({ omissions: createOmissions(), matched: new Set() })
 
 interface Frame {
   path: BytePath
@@ -50,26 +46,34 @@ export async function* walk(root: string, selection: Selection, passed: Passed =
     }
     const type: MemberType | undefined = TYPES[word.at(-1) as keyof typeof TYPES]
     const path = join(frame.path, word.slice(0, -2))
-    const why = selection.leftOut(path, type)
-    if (why !== undefined) passed[why === 'secret' ? 'secrets' : 'excluded'] += 1
-    if (why !== undefined) continue
+    const omit = (reason: OmissionReason) => passed.omissions.add(reason, [`${shown(path)}${type === 'folder' ? '/' : ''}`])
     const pattern = include?.match(path)
-    if (pattern !== undefined) passed.matched.add(pattern)
     const whole = frame.whole || pattern !== undefined
+    if (!whole && !(type === 'folder' && include?.reaches(path))) {
+      omit(excludedBy('include'))
+      continue
+    }
+    const why = selection.leftOut(path, type)
+    if (why === 'excluded') omit(excludedBy('exclude'))
+    if (why === 'own') omit({ cause: 'unsupported', reason: 'files that an earlier restore left behind' })
+    if (why === 'secret') omit(selection.secretName)
+    if (why !== undefined) continue
+    if (pattern !== undefined) passed.matched.add(pattern)
     if (type === 'folder') {
-      if (!whole && !include?.reaches(path)) continue
       const yielded = whole && age === undefined
       if (yielded) yield* pending(frames)
       if (yielded) yield { path, type }
       frames.push({ path, names: await namesIn(root, path), at: 0, whole, yielded })
       continue
     }
-    if (!whole) continue
     if (type === 'device' || type === undefined) {
-      passed[type === 'device' ? 'devices' : 'sockets'] += 1
+      omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
       continue
     }
-    if (age && !(await fits(root, path, age))) continue
+    if (age && !(await fits(root, path, age))) {
+      omit(excludedBy('minAge or maxAge'))
+      continue
+    }
     yield* pending(frames)
     yield { path, type }
   }
@@ -130,7 +134,7 @@ function unreadable(root: string, folder: BytePath, cause: unknown): HoldfastErr
   })
 }
 
-async function fits(root: string, path: BytePath, { from, to }: NonNullable<Selection['age']>): Promise<boolean> {
+export async function fits(root: string, path: BytePath, { from, to }: NonNullable<Selection['age']>): Promise<boolean> {
   const stat = await lookAt(root, path)
   return stat !== undefined && (from === undefined || stat.mtimeNs >= from) && (to === undefined || stat.mtimeNs <= to)
 }

@@ -1,4 +1,5 @@
 /** A capture: each stream by a snapshot that is uploaded as it comes, with its consumers, and what a proof compares. */
+import { createOmissions, excludedBy, type Omissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { bytesOf } from '../../core/duration.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
@@ -10,7 +11,7 @@ import { averageOf, type Content, contentOf } from './content.ts'
 import { type Captured, consumerFacts, type Positions, removedSince, streamFacts, type Subjects, subjectsOf } from './facts.ts'
 import { findStream, type JetStream, listConsumers, listStreams, type Place, streamInfo, withJetStream } from './jetstream.ts'
 import { type ConsumersRecord, folderOf, ROLES, type StreamRecord } from './records.ts'
-import { originsFirst, selected } from './select.ts'
+import { JOURNAL, originsFirst, selected } from './select.ts'
 import { openSnapshot } from './snapshot.ts'
 import { EXACT_SNAPSHOTS, isOlder } from './versions.ts'
 
@@ -20,16 +21,23 @@ interface Work {
   context: DriverContext
   sink: ArtifactSink
   warnings: string[]
+  omissions: Omissions
 }
 
 export async function capture(config: NatsSourceConfig, place: Place, context: DriverContext, sink: ArtifactSink): Promise<CapturedPoint> {
   const time = new Date().toISOString()
   return withJetStream(place, context.signal, async (js) => {
-    const work: Work = { js, config, context, sink, warnings: [] }
+    const work: Work = { js, config, context, sink, warnings: [], omissions: createOmissions() }
     const artifacts: Artifact[] = []
     const streams: Record<string, StreamRecord> = {}
     const inventory: Inventory = {}
-    const found = selected(config, await listStreams(js))
+    const all = await listStreams(js)
+    const found = selected(config, all)
+    const others = all.filter((info) => !found.includes(info)).map((info) => info.config.name)
+    work.omissions.add(
+      excludedBy('streams'),
+      others.filter((name) => !name.startsWith(JOURNAL)),
+    )
     // Mirrors before their origins: then no mirror of the point is ahead of what it mirrors.
     for (const { name } of originsFirst(found.map((info) => info.config)).reverse()) {
       const made = await captureOrMiss(work, name)
@@ -50,6 +58,7 @@ export async function capture(config: NatsSourceConfig, place: Place, context: D
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
       warnings: work.warnings,
+      omissions: work.omissions.list(),
     }
   })
 }
@@ -65,7 +74,8 @@ async function captureOrMiss(work: Work, name: string): Promise<Made | undefined
   const before = await findStream(work.js, name)
   const version = before && versionOf(work.js, before)
   if (before?.config.storage === 'memory' && isOlder(version ?? '', EXACT_SNAPSHOTS)) {
-    work.warnings.push(`${name} is not in this backup: NATS ${version} cannot make snapshots of streams in memory`)
+    const reason = `NATS ${version} cannot make snapshots of streams in memory`
+    work.omissions.add({ cause: 'unavailable', reason, next: `Update the server to ${EXACT_SNAPSHOTS} or later, or exclude them` }, [name])
     return undefined
   }
   try {
@@ -74,7 +84,7 @@ async function captureOrMiss(work: Work, name: string): Promise<Made | undefined
     const now = work.context.signal.aborted ? before : await findStream(work.js, name)
     if (now?.created === before?.created) throw error
   }
-  work.warnings.push(`${name} was deleted during the backup, and is not in it`)
+  work.omissions.add(VANISHED, [name])
   return undefined
 }
 

@@ -61,6 +61,7 @@ function memoryFinding(version: string, streams: StreamInfo[]): Finding | undefi
     name: 'streams in memory',
     ok: false,
     required: false,
+    report: 'byCapture',
     detail: `NATS ${version} cannot make snapshots of ${names}: they are left out`,
     next: `update the server to ${EXACT_SNAPSHOTS} or later, or exclude them`,
   }
@@ -69,7 +70,7 @@ function memoryFinding(version: string, streams: StreamInfo[]): Finding | undefi
 /** A backup needs no server of its own; its proof does. */
 async function programFinding({ programs: { server } }: NatsSourceConfig, version: string, signal: AbortSignal): Promise<Finding> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
-  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, detail, next })
+  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })
   try {
     const own = await programVersion(server, signal)
     return finding(!isOlder(own, version), `${server} is ${own}, the source ${version}`)

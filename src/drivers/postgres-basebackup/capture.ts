@@ -2,6 +2,7 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { physicalOmissions } from '../postgres-common/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import { parseLsn, segmentBefore, segmentName, segmentOf } from '../../core/wal.ts'
@@ -65,6 +66,7 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
       storedBytes: [...taken.files.slice(-1), taken.manifest, ...wal].reduce((sum, { storedBytes }) => sum + storedBytes, 0),
       fileCount: taken.facts.files,
       warnings: [...withoutIncremental(request, taken), ...taken.warnings, ...mark.warnings],
+      omissions: await physicalOmissions(connection, context.signal),
     }
   } finally {
     done()

@@ -9,7 +9,7 @@ import { explainArchive, readArchiveHealth } from '../postgres-physical/archive-
 import { checksumFinding, contentVersions, describeServer, rightsFindings } from '../postgres-physical/preflight.ts'
 import type { BasebackupConfig } from './config.ts'
 
-type Found = Finding & { required: boolean }
+type Found = Preflight['findings'][number]
 
 /** The first that can take incremental backups. */
 const INCREMENTAL = 17
@@ -71,6 +71,7 @@ async function backupFindings(client: Client, { schedules }: BasebackupConfig, v
           : 'alter system set summarize_wal = on; then select pg_reload_conf()',
       ),
       required: false,
+      report: 'note',
     },
   ]
 }

@@ -41,7 +41,7 @@ export async function capture(
         )
       return { ...describeLog(log), ...watermarks }
     },
-    async parts({ store, context: within, onWarning }) {
+    async parts({ store, context: within, omissions }) {
       const taken = { artifacts: [] as Artifact[], inventory: {} as Inventory }
       for (const part of partsOf(config)) {
         within.onProgress({ phase: part.part })
@@ -51,7 +51,7 @@ export async function capture(
         } catch (error) {
           if (part.required || within.signal.aborted) throw error
           taken.inventory[`part ${part.part}`] = { outcome: 'failed' }
-          onWarning(`Cannot back up ${part.part} as a part of its own: ${messageOf(error)}`)
+          omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the separate dump of ${part.part}`])
         }
       }
       return taken

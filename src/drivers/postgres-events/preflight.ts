@@ -59,6 +59,7 @@ async function sequenceFinding(client: Client, events: EventsSourceConfig['event
     name: 'sequence',
     ok,
     required: false,
+    report: 'note',
     detail: ok
       ? 'numbers are given one by one'
       : 'Holdfast cannot know which event numbers are not committed yet, and treats every gap as one that may be filled',

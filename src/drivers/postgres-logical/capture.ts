@@ -3,6 +3,7 @@ import { createHash } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
@@ -10,13 +11,12 @@ import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
 import { type Client, describeConnection, withClient } from '../postgres-common/connect.ts'
 import { lockedOut } from '../postgres-common/locked.ts'
 import { type Readers, withReaders } from '../postgres-common/readers.ts'
-import { relationsOf } from '../postgres-common/relations.ts'
+import { recordUndumpedTables } from '../postgres-common/omissions.ts'
 import { type DumpOptions, globalsCommand } from './commands.ts'
 import type { CutSizes } from './cut.ts'
 import { type Dump, type Dumping, type Part, startDirectory, startDump } from './dump.ts'
-import { factsOf, recorded, type RecordedSource } from './facts.ts'
+import { type DatabaseFacts, factsOf, recorded, type RecordedSource } from './facts.ts'
 import { contentFrom } from './measured.ts'
-import { lackingOnReplica } from './preflight.ts'
 import { storedPieces, type StoredPieces } from './pieces.ts'
 import type { ReadySource } from './programs.ts'
 import { requireNoQueue, requireUnchanged, rewrittenIn, tooBusy } from './rewritten.ts'
@@ -38,7 +38,7 @@ export interface Additions {
   /** The session sees the snapshot. */
   look(client: Client, onWarning: (text: string) => void): Promise<Inventory>
   /** Stored while the database is dumped. */
-  parts(dump: { store(part: Part): Promise<Artifact[]>; context: DriverContext; onWarning(text: string): void }): Promise<{
+  parts(dump: { store(part: Part): Promise<Artifact[]>; context: DriverContext; omissions: Omissions }): Promise<{
     artifacts: Artifact[]
     inventory: Inventory
   }>
@@ -121,13 +121,20 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
   const { connection } = source
   const failed = new AbortController()
   const signal = AbortSignal.any([context.signal, failed.signal])
-  const { facts, lacking } = await withClient(connection, { applicationName }, async (client) => {
+  const omissions = createOmissions()
+  const facts = await withClient(connection, { applicationName }, async (client) => {
     const found = await factsOf(client)
-    return { facts: found, lacking: found.replica ? lackingOnReplica(await relationsOf(client, source.config)) : undefined }
+    await recordUndumpedTables(omissions, client, source.config, found.replica)
+    return found
   })
+  recordMissingParts(omissions, source.config, facts)
   return withReaders(connection, { signal, applicationName }, async (readers) => {
-    const warnings = new Set(lacking === undefined ? [] : [lacking])
-    const onWarning = (warning: string) => void warnings.add(warning)
+    const warnings = new Set<string>()
+    let skippedSubscriptions = false
+    const onWarning = (warning: string) => {
+      if (/subscriptions not dumped/.test(warning)) skippedSubscriptions = true
+      else warnings.add(warning)
+    }
     const options: DumpOptions = { ...source, facts, snapshot: readers.snapshot, applicationName }
     const dumping: Dumping = { options, folder, sink, context: { ...context, signal }, stored, onWarning }
     const requireLocked = async (dump: Dump) => requireUnchanged(readers.clients[0], connection, await dump.locked())
@@ -136,7 +143,7 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       const locked = dumps.map(requireLocked)
       await Promise.all([...locked, requireNoQueue(readers.clients[0], applicationName, locked)])
       await Promise.all(dumps.map((dump) => dump.goOn(true)))
-      return storeBeside({ dumping, requireLocked, ...(additions && { additions }) }).catch((error: unknown) => {
+      return storeBeside({ dumping, omissions, requireLocked, ...(additions && { additions }) }).catch((error: unknown) => {
         // What is stored by now stays under its name: only another try of the whole run has other ones.
         const rewritten = rewrittenIn(error)
         throw rewritten ? tooBusy(rewritten, describeConnection(connection)) : error
@@ -149,6 +156,7 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       for (const dump of dumps) await dump.goOn(false)
       await endSessions(connection, [applicationName]).catch(() => {})
     })
+    if (skippedSubscriptions) omissions.add({ cause: 'unavailable', reason: 'only a superuser may dump them' }, ['subscriptions'])
     const all = [...artifacts, ...dumped.flatMap((one) => one.artifacts)]
     const measured = dumped.map((one) => one.measured)
     return {
@@ -157,11 +165,22 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       storedBytes: all.reduce((sum, artifact) => sum + (stored.has(artifact.contentBlake3 ?? '') ? 0 : artifact.storedBytes), 0),
       fileCount: all.length,
       warnings: [...warnings],
+      omissions: omissions.list(),
       content: contentFrom(measured),
       ...(inventory && { inventory }),
       consistency: consistencyOf(options, readers),
     }
   })
+}
+
+function recordMissingParts(omissions: Omissions, { parts, rolePasswords }: ReadySource, { superuser }: DatabaseFacts): void {
+  if (parts.every((part) => part === 'schema' || part === 'globals')) omissions.add(excludedBy('parts'), ['the rows of all tables'])
+  if (!parts.includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
+  else if (!rolePasswords) omissions.add(excludedBy('rolePasswords'), ['role passwords'])
+  else if (!superuser)
+    omissions.add({ cause: 'unavailable', reason: 'only a superuser may read them', next: 'To accept this, set rolePasswords: false' }, [
+      'role passwords',
+    ])
 }
 
 /** All at once: behind a TRUNCATE that waits for the first one, the second would find its tables emptied. */
@@ -177,20 +196,21 @@ function startDumps(dumping: Dumping): Dump[] {
 
 interface Beside {
   dumping: Dumping
+  omissions: Omissions
   additions?: Additions
   requireLocked(dump: Dump): Promise<void>
 }
 
 /** What is not in the snapshot, as near to it as can be, and what another driver adds. */
-async function storeBeside({ dumping, additions, requireLocked }: Beside): Promise<{ artifacts: Artifact[]; inventory?: Inventory }> {
+async function storeBeside({
+  dumping,
+  omissions,
+  additions,
+  requireLocked,
+}: Beside): Promise<{ artifacts: Artifact[]; inventory?: Inventory }> {
   const { options, sink, context, onWarning } = dumping
   const artifacts: Artifact[] = []
   if (options.config.parts.includes('globals')) {
-    const { facts, config } = options
-    if (!facts.superuser && config.rolePasswords)
-      onWarning(
-        'the passwords of roles are not backed up, because only a superuser may read them. To do without them: rolePasswords: false',
-      )
     context.onProgress({ phase: 'globals' })
     const stages = [globalsCommand(options)]
     artifacts.push(
@@ -221,7 +241,7 @@ async function storeBeside({ dumping, additions, requireLocked }: Beside): Promi
     })
     return stored
   }
-  const added = await additions.parts({ store, context, onWarning })
+  const added = await additions.parts({ store, context, omissions })
   return { artifacts: [...artifacts, ...added.artifacts], inventory: { ...looked, ...added.inventory } }
 }
 

@@ -67,6 +67,7 @@ async function minorReleaseFinding(client: Client, dump: string, { version }: Da
     name: 'minor release',
     ok: false,
     required: false,
+    report: 'note',
     detail: `pg_dump ${dump} is older than the server, ${version}: its dumps may have settings that updated servers refuse`,
     next: `apt-get update && apt-get install --only-upgrade postgresql-client-${majorOf(version)}`,
   }
@@ -148,13 +149,14 @@ function globalsFinding({ parts }: ReadySource, facts: DatabaseFacts): Finding |
     name: 'role passwords',
     ok: facts.superuser,
     required: false,
+    report: 'byCapture',
     detail: facts.superuser ? 'carried' : 'they are not backed up, because only a superuser may read them',
     next: 'keep the passwords of roles elsewhere, or back up as a superuser',
   }
 }
 
 /** What a backup of a replica lacks: pg_dump leaves it out without a word. */
-export function lackingOnReplica(relations: readonly Relation[]): string | undefined {
+function lackingOnReplica(relations: readonly Relation[]): string | undefined {
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
   return unlogged.length === 0 ? undefined : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
 }
@@ -166,6 +168,7 @@ function replicaFinding(facts: DatabaseFacts, relations: Relation[]): Finding | 
     name: 'replica',
     ok: lacking === undefined,
     required: false,
+    report: 'byCapture',
     detail: lacking ?? 'the source is a replica, which may cancel long queries',
     next: 'set hot_standby_feedback or max_standby_streaming_delay on the replica',
   }

@@ -50,6 +50,7 @@ export async function neededFinding(client: Client, selection: Selection): Promi
     name: 'left out',
     ok: false,
     required: false,
+    report: 'note',
     detail: `${rows.map(({ name, needed }) => `${name} refers to ${needed}`).join(', ')}, which is not backed up: a restore cannot create the foreign keys, views or partitions that need it`,
     next: 'back up these tables too, or accept that',
   }

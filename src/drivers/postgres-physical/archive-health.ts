@@ -1,6 +1,6 @@
 /** Whether the WAL of a cluster reaches its archive, explained: a backup without its WAL to now is no point in time. */
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import type { Finding } from '../driver.ts'
+import type { Finding, PreflightFinding } from '../driver.ts'
 
 export interface ArchiveHealth {
   walLevel: string
@@ -111,10 +111,7 @@ function commandFinding({ archiveCommand }: ArchiveHealth, command: string, prog
   return finding(name, true, `archive_command is "${archiveCommand}"`)
 }
 
-function timeoutFinding(
-  { archiveTimeoutSeconds: seconds }: ArchiveHealth,
-  rpoSeconds: number | undefined,
-): Finding & { required: boolean } {
+function timeoutFinding({ archiveTimeoutSeconds: seconds }: ArchiveHealth, rpoSeconds: number | undefined): PreflightFinding {
   const detail = seconds === 0 ? 'archive_timeout is 0: a segment is archived only when it is full' : `archive_timeout is ${seconds} s`
   const ok = rpoSeconds === undefined ? seconds > 0 : seconds > 0 && seconds <= rpoSeconds
   const goal = rpoSeconds === undefined ? '60s' : `${Math.max(1, Math.min(60, rpoSeconds))}s`
@@ -122,10 +119,10 @@ function timeoutFinding(
     rpoSeconds === undefined
       ? 'while the database is idle, its last writes are not archived'
       : `you may lose at most ${rpoSeconds} s (objectives.rpo)`
-  return { ...finding('archive_timeout', ok, detail, `set archive_timeout = ${goal} and reload: ${why}`), required: false }
+  return { ...finding('archive_timeout', ok, detail, `set archive_timeout = ${goal} and reload: ${why}`), required: false, report: 'note' }
 }
 
-function archiverFinding(health: ArchiveHealth): Finding & { required: boolean } {
+function archiverFinding(health: ArchiveHealth): PreflightFinding {
   const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt } = health
   if (failing) {
     return finding(
@@ -139,6 +136,7 @@ function archiverFinding(health: ArchiveHealth): Finding & { required: boolean }
     return {
       ...finding('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again'),
       required: false,
+      report: 'note',
     }
   return finding(
     'archiver',

@@ -1,4 +1,5 @@
 /** Taking a physical recovery point: the engine's backup, then a mark in the WAL that a restore can be held to. */
+import { physicalOmissions } from '../postgres-common/omissions.ts'
 import type { Artifact, Reference } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
@@ -46,6 +47,7 @@ export async function capturePhysical(
   return {
     artifacts: [...secret, ...ownWal],
     warnings,
+    omissions: await physicalOmissions(on.connection, context.signal),
     reference: await referenceTo(on, backup),
     consistency: {
       time: mark.time,

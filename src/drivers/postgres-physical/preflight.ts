@@ -8,7 +8,7 @@ import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
 import { explainArchive, readArchiveHealth } from './archive-health.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 
-type Found = Finding & { required: boolean }
+type Found = Preflight['findings'][number]
 
 export async function preflightPhysical(
   config: PhysicalSourceConfig,
@@ -81,6 +81,7 @@ export function checksumFinding(on: boolean): Found {
     : {
         name: 'data_checksums',
         required: false,
+        report: 'note',
         ok: false,
         detail: 'data checksums are off, so damaged pages are not noticed',
         next: 'stop the cluster and run pg_checksums --enable',

@@ -1,5 +1,6 @@
 /** Downloads the snapshots that were made, exports the points, and says what a proof may compare. */
 import { Readable } from 'node:stream'
+import { createOmissions, type Omissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/counts.ts'
@@ -8,7 +9,7 @@ import { canonicalJson } from './canonical.ts'
 import { findCollection } from './collections.ts'
 import { isStatus } from './errors.ts'
 import { aliasFacts, entryOf, exportEntryOf, factsOf } from './facts.ts'
-import { type AliasesNote, type CollectionNote, readNotes, type SnapshotNote, vanished } from './note.ts'
+import { type AliasesNote, type CollectionNote, readNotes, type SnapshotNote } from './note.ts'
 import { ALIASES, partName, type SnapshotFacts } from './parts.ts'
 import { unchanged } from './sample.ts'
 import { type Content, contentOf, createContentDigest, scroll } from './scroll.ts'
@@ -22,6 +23,7 @@ interface Capturing {
   nodes: Nodes
   sink: ArtifactSink
   warnings: string[]
+  omissions: Omissions
 }
 
 interface Taken {
@@ -31,8 +33,8 @@ interface Taken {
 
 export async function capture(work: Work, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
   return withNodes(work, context.signal, async (nodes) => {
-    const { collections, snapshots, aliases, warnings } = await notesOf(nodes[0], request)
-    const capturing: Capturing = { work, context, nodes, sink, warnings }
+    const { collections, snapshots, aliases, warnings, omissions } = await notesOf(nodes[0], request)
+    const capturing: Capturing = { work, context, nodes, sink, warnings, omissions }
     const taken: Taken[] = [await takeAliases(capturing, aliases)]
     for (const note of collections) {
       const own = snapshots.filter(({ collection }) => collection === note.collection)
@@ -54,6 +56,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
       warnings,
+      omissions: omissions.list(),
     }
   })
 }
@@ -67,11 +70,14 @@ async function notesOf(server: Server, { id, snapshot }: CaptureRequest) {
       next: 'start the backup again',
     })
   const own = written.filter((note) => note.attempt === attempt)
+  const omissions = createOmissions()
+  for (const note of own) if (note.kind === 'omission') omissions.add(note.reason, note.names)
   const byName = (a: { collection: string }, b: { collection: string }) => (a.collection < b.collection ? -1 : 1)
   return {
     collections: own.filter((note): note is typeof note & CollectionNote => note.kind === 'collection').sort(byName),
     snapshots: own.filter((note): note is typeof note & SnapshotNote => note.kind === 'snapshot' && note.made !== undefined),
     warnings: own.flatMap((note) => (note.kind === 'warning' ? [note.text] : [])),
+    omissions,
     aliases: own.find((note): note is typeof note & AliasesNote => note.kind === 'aliases')?.aliases ?? [],
   }
 }
@@ -106,7 +112,7 @@ async function takeCollection(capturing: Capturing, note: CollectionNote, snapsh
     }
   } catch (error) {
     if (!isStatus(error, 404) || (await findCollection(nodes[0], collection))) throw error
-    warnings.push(vanished(collection))
+    capturing.omissions.add(VANISHED, [collection])
     return undefined
   }
 }
@@ -141,7 +147,7 @@ interface Look {
 
 /** The second look at every point, which is the export where there is one. */
 async function takePoints(capturing: Capturing, note: CollectionNote): Promise<Look> {
-  const { work, context, nodes, warnings } = capturing
+  const { work, context, nodes, omissions } = capturing
   const { collection, content: before } = note
   const { enabled, optional, batchSize } = work.config.export
   const onPoints = (points: number) => context.onProgress({ phase: `read ${points} of ${note.to} points of ${collection}` })
@@ -151,7 +157,7 @@ async function takePoints(capturing: Capturing, note: CollectionNote): Promise<L
       return await exportPoints(capturing, options, !optional)
     } catch (error) {
       if (!optional || context.signal.aborted || isStatus(error, 404)) throw error
-      warnings.push(`Cannot export ${collection}: ${messageOf(error)}`)
+      omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
     }
   }
   return { artifacts: [], inventory: {}, ...(before && { content: await contentOf(nodes[0], options) }) }

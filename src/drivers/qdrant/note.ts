@@ -2,6 +2,7 @@
  * What a capture has made on the server, written down on the server: a collection of its own, without vectors. Snapshots get
  * their names from Qdrant, so that nothing else could tell those of a try that was killed from those of other people.
  */
+import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
 import type { PointId } from './canonical.ts'
 import { absent, type Alias, type CollectionInfo, collectionNames, deleteCollection, OWN, type SnapshotDescription } from './collections.ts'
@@ -48,9 +49,14 @@ export interface WarningNote {
   text: string
 }
 
-export const vanished = (collection: string): string => `${collection} was deleted during the backup, and is not in it`
+/** Collections that the backup does not contain. */
+export interface OmissionNote {
+  kind: 'omission'
+  reason: OmissionReason
+  names: string[]
+}
 
-export type Note = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote)
+export type Note = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote | OmissionNote)
 /** With the number that it has among the notes, to be written again. */
 export type Written<T = Note> = T & { key: string }
 

@@ -128,6 +128,7 @@ function keyFinding({ config }: Work, nodes: readonly Server[]): Finding | undef
     name: 'encryption',
     ok: false,
     required: false,
+    report: 'note',
     detail: `the API key is sent unencrypted to ${open.map(({ url }) => url).join(', ')}`,
     next: 'enable TLS on the server, and use its https address',
   }

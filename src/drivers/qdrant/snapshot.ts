@@ -1,4 +1,5 @@
 /** Snapshots of every collection on every node, each written down before it is asked for. */
+import { excludedBy, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
 import { canonicalJson, digestOf } from './canonical.ts'
@@ -12,10 +13,11 @@ import {
   listSnapshots,
   selected,
   shardsOf,
+  OWN,
   type SnapshotDescription,
 } from './collections.ts'
 import { isStatus } from './errors.ts'
-import { type CollectionNote, noteName, openNotes, type SnapshotNote, vanished, write } from './note.ts'
+import { type CollectionNote, noteName, openNotes, type SnapshotNote, write } from './note.ts'
 import { removeForgotten, removeNoted } from './removal.ts'
 import { takeSample } from './sample.ts'
 import { contentOf } from './scroll.ts'
@@ -31,10 +33,13 @@ export async function makeSnapshots(work: Work, context: DriverContext, { id, at
     await removeNoted(nodes, noteName(work.source, id))
     const notes = noteName(work.source, id)
     const all = await aliasesOf(first)
-    const names = selected(work.config, await collectionNames(first), all)
+    const existing = await collectionNames(first)
+    const names = selected(work.config, existing, all)
     await openNotes(first, notes)
     const aliases = all.filter(({ collection_name }) => names.includes(collection_name))
     await write(first, notes, { attempt, kind: 'aliases', aliases })
+    const excluded = existing.filter((name) => !names.includes(name) && !name.startsWith(OWN))
+    if (excluded.length > 0) await write(first, notes, { attempt, kind: 'omission', reason: excludedBy('collections'), names: excluded })
     for (const text of problems) await write(first, notes, { attempt, kind: 'warning', text })
     for (const collection of names) await snapshotCollection({ work, context, nodes, notes, attempt }, collection)
     return { notes, attempt, collections: names.length }
@@ -53,7 +58,7 @@ async function snapshotCollection(making: Making, collection: string): Promise<v
   const { nodes, notes, attempt } = making
   const note = await noteOf(making, collection)
   // Somebody may have removed it meanwhile.
-  await write(nodes[0], notes, { attempt, ...(note ?? { kind: 'warning', text: vanished(collection) }) })
+  await write(nodes[0], notes, { attempt, ...(note ?? { kind: 'omission', reason: VANISHED, names: [collection] }) })
 }
 
 /** With its snapshots made. Undefined where it has gone. */

@@ -1,7 +1,8 @@
 /** Uploads what a snapshot left on the leader, with the configuration of every node and what the cluster says of itself. */
 import { join } from 'node:path'
+import { createOmissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Artifact, Inventory } from '../../core/records.ts'
+import type { Omission, Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { line } from './node.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
@@ -41,7 +42,8 @@ export async function capture(origin: Origin, context: DriverContext, { id }: Ca
     inventory: { ...inventoryOf(origin, stage, before, record), ...(wal.archive !== undefined && { wal: { archive: wal.archive } }) },
     sizeBytes: bytesOf(before),
     fileCount: before.length,
-    warnings: [...warningsOf(stage), ...configs.warnings, ...(wal.warning === undefined ? [] : [wal.warning])],
+    warnings: [...warningsOf(stage), ...(wal.warning === undefined ? [] : [wal.warning])],
+    omissions: configs.omissions,
   }
 }
 
@@ -72,19 +74,19 @@ async function storeConfigs(
   { config }: Origin,
   context: DriverContext,
   sink: ArtifactSink,
-): Promise<{ artifacts: Artifact[]; warnings: string[] }> {
+): Promise<{ artifacts: Artifact[]; omissions: Omission[] }> {
   const artifacts: Artifact[] = []
-  const warnings: string[] = []
+  const omissions = createOmissions()
   for (const node of nodesOf(config)) {
     context.onProgress({ phase: `configuration of ${node.name}` })
     try {
       artifacts.push(await storeTar(node, node.configDir, { part: configPart(node.name), role: 'config', required: false }, context, sink))
     } catch (error) {
       if (context.signal.aborted) throw error
-      warnings.push(`Cannot back up the configuration of ${node.name}: ${messageOf(error)}`)
+      omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the configuration of ${node.name}`])
     }
   }
-  return { artifacts, warnings }
+  return { artifacts, omissions: omissions.list() }
 }
 
 async function clusterRecord({ config }: Origin, node: Node, folder: string, signal: AbortSignal): Promise<ClusterRecord & { id: string }> {

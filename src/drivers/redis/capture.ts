@@ -5,6 +5,7 @@
 import { createReadStream } from 'node:fs'
 import { copyFile, link, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
+import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -60,8 +61,10 @@ export async function capture(work: Work, context: DriverContext, request: Captu
     context.onProgress({ phase: 'check' })
     const rdb = await checkRdb(config.programs.checkRdb, rdbOf(dir), context.signal)
     const source = await aroundRdb(work)
+    const omissions = createOmissions()
+    if (!config.acl) omissions.add(excludedBy('acl'), ['ACL users'])
     const looked = config.load
-      ? await look(work, context, { dir, databases: source.databases, before, after: source.seen, sink })
+      ? await look(work, context, { dir, databases: source.databases, before, after: source.seen, sink, omissions })
       : undefined
     const artifacts = [await storeRdb(sink, rdbOf(dir)), ...(looked?.artifacts ?? [])]
     if (source.users !== undefined)
@@ -73,10 +76,8 @@ export async function capture(work: Work, context: DriverContext, request: Captu
       counts: { keys: rdb.keys, ...(looked && { 'graph nodes': sumFacts(looked.inventory, 'graph ', 'nodes') }) },
       sizeBytes: rdb.bytes,
       fileCount: artifacts.length,
-      warnings: [
-        ...(rdb.checksum === 'off' ? ['the server writes RDB files without a checksum (rdbchecksum no)'] : []),
-        ...(looked?.warnings ?? []),
-      ],
+      warnings: [...(rdb.checksum === 'off' ? ['the server writes RDB files without a checksum (rdbchecksum no)'] : [])],
+      omissions: omissions.list(),
     }
   } catch (error) {
     throw orCancelled(error, context.signal, `the capture of ${work.source}`, request.id)
@@ -114,16 +115,16 @@ interface Looking {
   before: Glance
   after: Glance
   sink: ArtifactSink
+  omissions: Omissions
 }
 
 interface Looked {
   inventory: Inventory
   artifacts: Artifact[]
-  warnings: string[]
 }
 
 /** Loads the RDB: one that does not load never becomes a point. */
-async function look(work: Work, context: DriverContext, { dir, databases, before, after, sink }: Looking): Promise<Looked> {
+async function look(work: Work, context: DriverContext, { dir, databases, before, after, sink, omissions }: Looking): Promise<Looked> {
   const { config } = work
   const { signal } = context
   context.onProgress({ phase: 'load' })
@@ -140,18 +141,17 @@ async function look(work: Work, context: DriverContext, { dir, databases, before
     const inventory = await inventoryOf(client, { depth: 'digests', signal, onProgress: (phase) => context.onProgress({ phase }) })
     await withServer(await work.server(), (live) => requireSame(live, { before, after, inventory }))
     const artifacts: Artifact[] = []
-    const warnings: string[] = []
     for (const graph of config.graphs.export ? graphsIn(inventory) : []) {
       context.onProgress({ phase: entryOf(graph) })
       const stream = Readable.from(exportGraph(client, graph, signal), { objectMode: false })
       const stored = sink.storeStream({ part: graphPart(graph), role: 'graph', required: !config.graphs.optional, stream })
       const artifact = await stored.catch((error: unknown) => {
         if (!config.graphs.optional || signal.aborted) throw error
-        warnings.push(`Cannot export ${entryOf(graph)}: ${messageOf(error)}`)
+        omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${entryOf(graph)}`])
         return undefined
       })
       if (artifact) artifacts.push(artifact)
     }
-    return { inventory, artifacts, warnings }
+    return { inventory, artifacts }
   })
 }

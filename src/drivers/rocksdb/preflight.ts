@@ -100,6 +100,7 @@ async function placeFindings({ path, checkpointDir, checkpoint }: RocksdbSourceC
       name: 'hard links',
       ok: links || checkpoint !== undefined,
       required: false,
+      report: 'note',
       detail: links
         ? `${place} is on the file system of the store`
         : `${place} is on another file system, with ${bavail * bsize} bytes free: a checkpoint copies everything`,

@@ -1,5 +1,6 @@
 /** An export of a namespace: how it is set up, its schedules, and the histories of its runs, of an incremental only of those that ended since. */
 import { Readable } from 'node:stream'
+import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
@@ -50,6 +51,10 @@ export async function capture(
       context.onProgress({ phase: 'namespace' })
       const small = await captureSettings(work)
       const runs = await captureRuns(work, kind === 'incremental' ? base : undefined)
+      const omissions = createOmissions()
+      omissions.add({ cause: 'vanished', reason: 'runs that the retention of the namespace deleted during the backup' }, [], work.gone)
+      for (const state of ['open', 'closed'] as const)
+        if (!config.histories[state]) omissions.add(excludedBy('histories'), [`${state} runs`])
       const artifacts = [...small.artifacts, ...runs.taken, ...runs.stored]
       const total = (count: (artifact: Artifact) => number, of = artifacts) => of.reduce((sum, artifact) => sum + count(artifact), 0)
       return {
@@ -60,7 +65,8 @@ export async function capture(
         sizeBytes: total(({ plainBytes = 0 }) => plainBytes),
         storedBytes: total(({ storedBytes }) => storedBytes, [...small.artifacts, ...runs.stored]),
         fileCount: artifacts.length,
-        warnings: work.gone > 0 ? [`${work.gone} runs were deleted by the retention of the namespace before they could be read`] : [],
+        warnings: [],
+        omissions: omissions.list(),
       }
     })
   } catch (error) {

@@ -33,7 +33,7 @@ export async function preflight(config: TemporalSourceConfig, place: Place, cont
 /** An export needs no server of its own; its proof does. */
 async function programFinding({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<Finding> {
   const next = 'install the Temporal CLI on the worker, or set programs.temporal or scratch of the source'
-  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, detail, next })
+  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })
   try {
     const { stdout } = await run({ program: temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
     return finding(true, stdout.trim())

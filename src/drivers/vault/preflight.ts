@@ -61,6 +61,7 @@ async function rightsFindings(vault: Vault): Promise<Finding[]> {
       name: `policy for ${why}`,
       ok,
       required,
+      report: 'note',
       detail: `${path}: ${capabilities.join(', ') || 'nothing'}`,
       next: `add to a policy of the token: ${policyText(path, any)}`,
     }
@@ -75,6 +76,7 @@ function scratchFinding({ config }: Work): Finding {
     name: 'scratch',
     ok: config.scratch !== undefined,
     required: false,
+    report: 'note',
     detail: config.scratch ? config.scratch.url : 'none: only the checksums of a snapshot can be verified, not a restore',
     next: 'set scratch of the source to another Vault server, with the unseal keys of the source',
   }
@@ -90,6 +92,7 @@ function encryptionFinding({ config }: Work): Finding[] {
       name: 'encryption',
       ok: false,
       required: false,
+      report: 'note',
       detail: `tokens are sent unencrypted to ${open.join(', ')}`,
       next: 'enable TLS, and use the https address',
     },

@@ -102,7 +102,7 @@ function failurePart({ type, input, failure }: RunDescription, act: Act): string
     return html`<section class="waiting"><p class="problem">${message}</p>!${said}<p class="quiet">${code}</p></section>`
   const button = type === 'deleteRecoveryPoint' ? 'Yes, delete it' : 'Yes, replace it'
   const form = startForm(act, type as WorkflowType, button, { ...fieldsOf(input), confirm })
-  return html`<section class="waiting confirm"><h2>Confirm it, or leave it</h2><p>${message}</p>!${form || said}</section>`
+  return html`<section class="waiting confirm"><h2>Confirm it, or leave it</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || said}</section>`
 }
 
 /** The input of a run as the fields of a form, without who asked. */

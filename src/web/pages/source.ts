@@ -1,5 +1,7 @@
 /** One source: how it stands, what it looked like lately, and what can be done now. */
 import { html } from 'ghtml'
+import { isDegrading, omittedNames } from '../../core/omissions.ts'
+import type { Omission } from '../../core/records.ts'
 import { plural } from '../../core/readable.ts'
 import type { Overview, SourceOverview } from '../../state/overview.ts'
 import { eventsAfter } from '../events.ts'
@@ -10,16 +12,26 @@ import { problemPart, sourceFigures } from './source-parts.ts'
 
 const RUNS = 20
 
-export function sourcePage(overview: Overview, source: SourceOverview, act: Act): string {
+export function sourcePage(overview: Overview, source: SourceOverview, act: Act, omissions: readonly Omission[] = []): string {
   const now = Date.parse(overview.at)
   const { source: name, driver, health, problem, days, points } = source
   const main = html`<h1>${name}</h1><p>!${badge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
 !${problem ? problemPart(problem, act) : ''}!${toDo(source, act)}
-<section class="card">!${sourceFigures(source, now)}!${sizeLine(source)}</section>
+<section class="card">!${sourceFigures(source, now)}!${sizeLine(source)}</section>!${omissionSection(omissions)}
 <h2>Last three months</h2>!${calendar(days, now)}
 <p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_WORDS[state]} `)}</p>
 <h2>Runs</h2>!${runRows(overview.runs.filter(({ about }) => about === name).slice(0, RUNS), now)}`
   return page({ title: name, at: overview.at, person: act.person, events: eventsAfter(overview) }, main)
+}
+
+function omissionSection(omissions: readonly Omission[]): string {
+  if (omissions.length === 0) return ''
+  const items = omissions.map((omission) => {
+    const { reason, next } = omission
+    const why = isDegrading(omission) ? html`<b class="outcome degraded">${reason}</b>` : html`<span class="quiet">${reason}</span>`
+    return html`<p>${omittedNames(omission)}<br>!${why}!${next === undefined ? '' : html`<br><span class="quiet">${next}.</span>`}</p>`
+  })
+  return html`<h2>Left out of the newest backup</h2><section class="card">!${items}</section>`
 }
 
 /** Buttons for who may press them, else the commands. */

@@ -1,0 +1,62 @@
+/** Finds the PostgreSQL data that a backup does not contain. The queries read only catalogs, and lock no tables. */
+import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
+import type { Omission } from '../../core/records.ts'
+import { type Client, withClient } from './connect.ts'
+import { type Selection, selected } from './relations.ts'
+
+async function tableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
+  const { rows } = await client.query<{ name: string }>(
+    `select format('%I.%I', n.nspname, c.relname) as name
+     from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where n.nspname !~ '^pg_' and n.nspname <> 'information_schema' and ${condition} order by 1`,
+    values,
+  )
+  return rows.map(({ name }) => name)
+}
+
+const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
+
+/** Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a replica, unlogged tables. */
+export async function recordUndumpedTables(omissions: Omissions, client: Client, selection: Selection, isReplica: boolean): Promise<void> {
+  const values: string[] = []
+  const isSelected = `(${selected(selection, values)}) is true`
+  const settings = (['schemas', 'tables', 'excludeTables'] as const).filter((setting) => selection[setting]?.length)
+  if (settings.length > 0)
+    omissions.add(excludedBy(settings.join(' or ')), await tableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
+  omissions.add(
+    { cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' },
+    await tableNames(client, `c.relkind = 'f' and ${isSelected}`, values),
+  )
+  if (isReplica)
+    omissions.add(
+      {
+        cause: 'unavailable',
+        reason: 'a replica has no rows of unlogged tables',
+        next: 'Back up the primary, or add these tables to excludeTables',
+      },
+      await tableNames(client, `${UNLOGGED} and ${isSelected}`, values),
+    )
+}
+
+/**
+ * Returns the omissions of a physical backup: the unlogged tables of every database, which are empty after a restore.
+ *
+ * @see https://www.postgresql.org/docs/current/sql-createtable.html#SQL-CREATETABLE-UNLOGGED
+ */
+export async function physicalOmissions(connection: string, signal: AbortSignal): Promise<Omission[]> {
+  const omissions = createOmissions()
+  const reason = 'a physical backup has no rows of unlogged tables'
+  const next = 'To back them up, add a postgres-logical source'
+  const { rows } = await withClient(connection, { signal }, (client) =>
+    client.query<{ database: string }>('select datname as database from pg_database where datallowconn and not datistemplate order by 1'),
+  )
+  for (const { database } of rows) {
+    // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
+    const names = await withClient(connection, { database, signal }, (client) => tableNames(client, UNLOGGED)).then(
+      (tables) => tables.map((table) => `${database}.${table}`),
+      () => [`any in ${database} (cannot connect to list them)`],
+    )
+    omissions.add({ cause: 'unsupported', reason, next }, names)
+  }
+  return omissions.list()
+}
