@@ -53,6 +53,14 @@ it('what a restore would change in the bucket is told by key, size and ETag, and
   expect(await look()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
 })
 
+it('keys that the backup excluded are listed, and are not removed even if the source selects them now', async () => {
+  await put(shop.client, 'cache/added.jpg', { body: 'excluded' })
+  manifest = await takePoint(driver, bench.repository, nextRequest())
+  expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
+  driver = shop.driver({})
+  expect((await look()).lines).toEqual([])
+})
+
 it('of chosen keys and with upsert nothing would be removed; a key that the point has not is refused', async () => {
   await harm()
   expect((await look({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (another ETag)', '+ photos/large.bin'])

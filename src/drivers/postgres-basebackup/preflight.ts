@@ -1,6 +1,6 @@
 /** Looking at a cluster before a backup: nothing is changed, each finding says what to do. */
 import { seconds } from '../../core/duration.ts'
-import type { Finding, Preflight } from '../driver.ts'
+import type { Preflight } from '../driver.ts'
 import { collationFinding } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
