@@ -24,8 +24,7 @@ interface PublishInput extends Place, Staging {
   tags: string[]
   description?: string
   schemaVersion?: string | number
-  /** Warnings of the preflight. */
-  warnings?: string[]
+  preflightWarnings?: string[]
   workflowId: string
   runId: string
 }
@@ -109,7 +108,7 @@ export function createPublishActivities(services: Services) {
         versions: staged.versions,
         encryption: { recipients: recipientsOf(config.encryption) },
         parents,
-        warnings: [...(input.warnings ?? []), ...staged.warnings],
+        warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
         ...(!staged.adopted && { omissions: staged.omissions ?? [] }),
         ...(staged.adopted && { adopted: staged.adopted }),
         workflowId: input.workflowId,

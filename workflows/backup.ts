@@ -98,7 +98,7 @@ async function take(
     const { workflowId, runId } = workflowInfo()
     const { shrink } = await step('publish', () =>
       light.publish.executeWithOptions({ summary: id }, [
-        { ...input, id, attempt: captured.attempt, digest: captured.digest, warnings: preflight.warnings, workflowId, runId },
+        { ...input, id, attempt: captured.attempt, digest: captured.digest, preflightWarnings: preflight.warnings, workflowId, runId },
       ]),
     )
     const warnings = [...(crowded === undefined ? [] : [crowded]), ...preflight.warnings, ...captured.warnings]

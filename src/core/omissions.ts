@@ -42,7 +42,9 @@ const keyOf = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}
 /** Names come from the source: escape control characters, so that a name cannot forge a line or drive a terminal. */
 function printable(text: string): string {
   const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
-  return escaped.length > MAX_TEXT_LENGTH ? `${escaped.slice(0, MAX_TEXT_LENGTH).toWellFormed()}…` : escaped
+  if (escaped.length <= MAX_TEXT_LENGTH) return escaped
+  // Keep the end too: it has the file name of a path, and the cause of an error.
+  return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
 }
 
 /** The reason for items that the user's configuration does not select. `setting` is the name of the setting in holdfast.yaml. */

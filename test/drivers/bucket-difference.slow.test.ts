@@ -59,6 +59,9 @@ it('keys that the backup excluded are listed, and are not removed even if the so
   expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
   driver = shop.driver({})
   expect((await look()).lines).toEqual([])
+  const before = await shop.contents()
+  await bench.restoreLive(driver, manifest)
+  expect(await shop.contents()).toEqual(before)
 })
 
 it('of chosen keys and with upsert nothing would be removed; a key that the point has not is refused', async () => {

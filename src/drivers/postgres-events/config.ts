@@ -43,6 +43,7 @@ export const eventsSource = z.strictObject({
   ...postgresSource,
   schedules: schedulesOf('scheduled'),
   ignoreDatabases: logicalSource.shape.ignoreDatabases,
+  rolePasswords: logicalSource.shape.rolePasswords,
   verify: verifyWith(
     z.union([
       z.strictObject({ name: assertionName, sql: z.string().describe('query on the restored database that returns true if all is well') }),
