@@ -142,6 +142,7 @@ async function transferFinding({ fetch }: Work['config'], client: Client, engine
     name: 'diskless transfer',
     ok: false,
     required: false,
+    report: 'note',
     detail: 'repl-diskless-sync is no, so each backup makes the server save to its disk. If that save fails, the server refuses all writes',
     next: 'on the server: CONFIG SET repl-diskless-sync yes, then CONFIG REWRITE',
   }
