@@ -1,8 +1,10 @@
 /** The bridge between an activity and a driver, which knows no Temporal: cancellation in, progress out as heartbeats. */
+import { AsyncLocalStorage } from 'node:async_hooks'
 import { Context } from '@temporalio/activity'
 import { hostOfQueue } from '../src/contract/vocabulary.ts'
 import type { Artifact } from '../src/core/records.ts'
-import type { DriverContext } from '../src/drivers/driver.ts'
+import type { DriverContext, Progress } from '../src/drivers/driver.ts'
+import { currentWatchdog } from '../src/process/watchdog.ts'
 import { beating, keepCheckpoint, keptCheckpoint, reportProgress } from './heartbeat.ts'
 import { requireCurrent } from './straggler.ts'
 
@@ -26,9 +28,11 @@ export const hostHere = (): string | undefined => hostOfQueue(Context.current().
 /** Runs `body` with what a driver needs; its latest progress goes with the heartbeats. */
 export async function withProgress<T>(body: (context: RunningContext) => Promise<T>): Promise<T> {
   const activity = Context.current()
+  const watchdog = currentWatchdog()
   const context: RunningContext = {
-    signal: activity.cancellationSignal,
-    onProgress: (progress) => reportProgress(activity, progress),
+    signal: watchdog ? AbortSignal.any([activity.cancellationSignal, watchdog.signal]) : activity.cancellationSignal,
+    // Bound, because a callback of a shared socket runs in the async context of whoever opened the socket.
+    onProgress: AsyncLocalStorage.bind((progress: Progress) => reportProgress(activity, progress)),
     attempt: activity.info.attempt,
     workflowId: activity.info.workflowExecution?.workflowId ?? '',
     runId: activity.info.workflowExecution?.runId ?? '',

@@ -3,14 +3,28 @@ import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { type Artifact, artifactSchema } from '../src/core/records.ts'
 import type { Progress } from '../src/drivers/driver.ts'
+import { currentWatchdog } from '../src/process/watchdog.ts'
 
 const EVERY_MS = 1_000
 const latest = new WeakMap<Context, Progress>()
 
-/** What the next heartbeats of this activity carry. */
+/** The last amounts that an activity reported, by phase. */
+const amounts = new WeakMap<Context, Map<string, string>>()
+const REMEMBERED_PHASES = 1_000
+
+/** Sets the details of the next heartbeats. The watchdog counts a new phase or a changed amount as progress, but not a repetition. */
 export function reportProgress(activity: Context, progress: Progress): void {
   latest.set(activity, progress)
+  const byPhase = amounts.get(activity) ?? new Map<string, string>()
+  amounts.set(activity, byPhase)
+  const amount = `${progress.bytes} ${progress.parts}`
+  if (byPhase.get(progress.phase) === amount) return
+  if (byPhase.size >= REMEMBERED_PHASES) byPhase.clear()
+  byPhase.set(progress.phase, amount)
+  currentWatchdog()?.noteProgress()
 }
+
+export const latestProgress = (activity: Context): Progress | undefined => latest.get(activity)
 
 const checkpoints = new WeakMap<Context, Artifact>()
 

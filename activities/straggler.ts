@@ -5,9 +5,12 @@
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { HoldfastError } from '../src/core/errors.ts'
+import { currentWatchdog } from '../src/process/watchdog.ts'
 
 /** Throws CANCELLED where this try is not the one that Temporal waits for. */
 export async function requireCurrent(activity: Context = Context.current()): Promise<void> {
+  // A stalled attempt must not record a result: the watchdog has killed its programs.
+  currentWatchdog()?.signal.throwIfAborted()
   const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
   const run = await activity.client.workflowService.describeWorkflowExecution({ namespace, execution: workflowExecution })
   // A run that was terminated still names what was pending then.

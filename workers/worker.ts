@@ -22,6 +22,7 @@ import { createRestoreActivities } from '../activities/restore.ts'
 import { createRetentionActivities } from '../activities/retention.ts'
 import { createSetActivities } from '../activities/sets.ts'
 import { StragglerInterceptor } from '../activities/straggler.ts'
+import { WatchdogInterceptor } from '../activities/watchdog.ts'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../src/contract/vocabulary.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -80,26 +81,37 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     shutdownForceTime: '20s',
     maxConcurrentActivityTaskExecutions: STEPS,
   } as const
-  // Few polls: each one that a frozen worker left open takes a step with it.
-  const atOnce = (most: number) => ({ ...interceptors(tracing, createTurns(most, LONG_STEPS.restores)), maxConcurrentActivityTaskPolls: 2 })
-  const data = {
+  const interruptible = {
     ...createAdoptActivities(services),
-    ...createApplicationActivities(services),
     ...createBackupActivities(services),
     ...createCopyActivities(services),
     ...createProofActivities(services),
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
     ...createRecoverActivities(services),
-    ...createCopyBackActivities(services),
     ...createRestoreActivities(services),
-    ...createMigrateActivities(services),
     ...createSetActivities(services),
+  }
+  const evidence = createEvidenceActivities(services)
+  // The watchdog leaves steps alone that change a live system: a commit, a copy-back, a migration, applications, a failover.
+  const watched = new Set(Object.keys({ ...interruptible, ...evidence }))
+  watched.delete('swapIn' satisfies keyof typeof interruptible)
+  const watchdog = new WatchdogInterceptor(config.sources, watched)
+  // Few polls: each one that a frozen worker left open takes a step with it.
+  const atOnce = (most: number) => ({
+    ...interceptors(tracing, watchdog, createTurns(most, LONG_STEPS.restores)),
+    maxConcurrentActivityTaskPolls: 2,
+  })
+  const data = {
+    ...interruptible,
+    ...createApplicationActivities(services),
+    ...createCopyBackActivities(services),
+    ...createMigrateActivities(services),
   }
   const control = {
     ...data,
     ...createLockActivities(services),
-    ...createEvidenceActivities(services),
+    ...evidence,
     ...createPairActivities(services),
     ...createNotifyActivities(services),
   }
@@ -107,7 +119,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     // A killed worker's sticky queue is waited for: a failover cannot afford the default of ten seconds.
     queues.push({
       ...common,
-      ...interceptors(tracing),
+      ...interceptors(tracing, watchdog),
       ...(tracing && { sinks: tracing.sinks }),
       taskQueue: CONTROL_QUEUE,
       activities: control,
@@ -146,7 +158,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   }
 }
 
-function interceptors(tracing: Tracing | undefined, turns?: Turns): Pick<WorkerOptions, 'interceptors'> {
+function interceptors(tracing: Tracing | undefined, watchdog: WatchdogInterceptor, turns?: Turns): Pick<WorkerOptions, 'interceptors'> {
   return {
     interceptors: {
       activity: [
@@ -154,6 +166,8 @@ function interceptors(tracing: Tracing | undefined, turns?: Turns): Pick<WorkerO
         () => ({ inbound: new HeartbeatInterceptor() }),
         () => ({ inbound: new ErrorInterceptor() }),
         ...(turns ? [() => ({ inbound: new LongStepInterceptor(turns) })] : []),
+        // Inside the slot: waiting for one is no stall, and an abandoned attempt gives its slot back.
+        () => ({ inbound: watchdog }),
         () => ({ inbound: new StragglerInterceptor() }),
       ],
     },

@@ -7,13 +7,13 @@ import type { Ended } from '../src/contract/messages.ts'
 import type { AdoptResult, ImportedBackup } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { compensation, control, dataOn } from './lib/options.ts'
+import { cleanupOf, compensation, control, dataOn } from './lib/options.ts'
 import { recorded } from './lib/record.ts'
 import { createSaga, undoing } from './lib/saga.ts'
 import { createView, type View } from './lib/view.ts'
 
 const light = proxyActivities<BackupActivities>(control)
-const undo = proxyActivities<BackupActivities>(compensation)
+const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
 
 export async function adopt(given: AdoptInput): Promise<AdoptResult & Ended> {
   const input = parseInput('adopt', given)

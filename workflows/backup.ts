@@ -11,7 +11,7 @@ import { shrinkWarning } from '../src/core/shrink.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { compensation, control, dataOn, undoOn } from './lib/options.ts'
+import { cleanupOf, compensation, control, dataOn, undoOn } from './lib/options.ts'
 import { listPruned } from './lib/pruned.ts'
 import { recorded } from './lib/record.ts'
 import { createSaga } from './lib/saga.ts'
@@ -19,7 +19,7 @@ import { createView, type View } from './lib/view.ts'
 import { inWindow } from './lib/windows.ts'
 
 const light = proxyActivities<BackupActivities>(control)
-const undo = proxyActivities<BackupActivities>(compensation)
+const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
 
 export async function backup(given: BackupInput): Promise<BackupResult & Ended> {
   const input = parseInput('backup', given)
@@ -68,7 +68,7 @@ async function take(
     // After the catalogue's part, so that nothing publishes any more what the engine is about to remove.
     if (host !== undefined)
       saga.undoBy('discardCapture', () =>
-        proxyActivities<BackupActivities>(undoOn(host)).discardCapture.executeWithOptions({ summary: id }, [{ source, id }]),
+        proxyActivities<BackupActivities>(cleanupOf(undoOn(host))).discardCapture.executeWithOptions({ summary: id }, [{ source, id }]),
       )
     saga.undoBy('discard', () => undo.discard.executeWithOptions({ summary: `remove the unfinished ${id}` }, [{ source, id }]))
     const step = async <T>(name: string, act: () => Promise<T>, say?: (result: T) => string): Promise<T> => {
@@ -84,7 +84,7 @@ async function take(
     const capture = async () => {
       if (!staged) return step('dump', () => heavy.dump.executeWithOptions({ summary }, [{ source, id, kind, versions }]), uploaded)
       saga.undoBy('removeSnapshot', () =>
-        proxyActivities<BackupActivities>(undoOn(host)).removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]),
+        proxyActivities<BackupActivities>(cleanupOf(undoOn(host))).removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]),
       )
       const { snapshot } = await step('snapshot', () => heavy.snapshot.executeWithOptions({ summary }, [{ source, id, kind }]))
       return step('upload', () => heavy.upload.executeWithOptions({ summary }, [{ source, id, kind, versions, snapshot }]), uploaded)

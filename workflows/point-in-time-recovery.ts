@@ -8,7 +8,7 @@ import type { Ended } from '../src/contract/messages.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn, undoOn } from './lib/options.ts'
+import { cleanupOf, control, dataOn, undoOn } from './lib/options.ts'
 import { type Place, wherever } from './lib/places.ts'
 import { recorded } from './lib/record.ts'
 import { createSaga, type Saga, undoing } from './lib/saga.ts'
@@ -43,7 +43,7 @@ async function recover(input: Input, view: View, saga: Saga): Promise<RecoveryRe
   const { source, target } = input
   const { host } = await resolveSource({ source, repositoryOnly: true })
   const heavy = proxyActivities<RecoverActivities & ProofActivities>(dataOn(host, 'restore'))
-  const undo = proxyActivities<RecoverActivities>(undoOn(host))
+  const undo = proxyActivities<RecoverActivities>(cleanupOf(undoOn(host)))
   const { workflowId, runId } = workflowInfo()
   const run = async (instance: string, more: object) => {
     saga.undoBy('discardInstance', () => undo.discardInstance({ source, instance }))

@@ -11,7 +11,7 @@ import { restoreInPlace } from '../src/core/commands.ts'
 import { runChild } from './lib/child.ts'
 import { confirmedBy, failure, parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn, undoOn } from './lib/options.ts'
+import { cleanupOf, control, dataOn, undoOn } from './lib/options.ts'
 import { type Place, wherever } from './lib/places.ts'
 import { recorded } from './lib/record.ts'
 import { lookAtOther } from './lib/other-side.ts'
@@ -58,7 +58,7 @@ async function bringBack(
   const { source, target, confirm } = input
   const choice = choiceOf(input)
   const heavy = proxyActivities<RestoreActivities & ProofActivities>(dataOn(host, 'restore'))
-  const undo = proxyActivities<RestoreActivities & RecoverActivities>(undoOn(host))
+  const undo = proxyActivities<RestoreActivities & RecoverActivities>(cleanupOf(undoOn(host)))
   const { id, place: first, ready, warnings } = await findPoint(input, heavy, view)
   const other = pair === undefined ? undefined : await lookAtOther({ group: pair, host, view, saga })
   const around = ready.around ?? { applications: [], projections: [] }

@@ -2,6 +2,7 @@
 import type { RunView } from '../contract/messages.ts'
 import { EXIT, HoldfastError } from '../core/errors.ts'
 import { describeRun } from '../runs/describe.ts'
+import { progressText } from '../runs/progress.ts'
 import { type CommandContext, withClient } from './context.ts'
 import { progressLine, stepLine } from './follow.ts'
 
@@ -18,6 +19,7 @@ export async function runStatus(context: CommandContext, run: string): Promise<n
     `${run}: ${status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
     ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
     ...(view ? viewLines(view) : [`Cannot read its steps: ${viewProblem}`]),
+    ...(known.progress ?? []).map(progressText).filter(Boolean),
   ])
   return EXIT.ok
 }

@@ -36,6 +36,11 @@ export const ERRORS = {
   TOOL_MISSING: entry(false, EXIT.failed, 'install the named program on the worker'),
   PROCESS_FAILED: entry(true, EXIT.failed, 'read what the program printed: it is in the message'),
   PROCESS_TIMEOUT: entry(true, EXIT.failed, 'find out what the program waited for, then start the run again'),
+  STALLED: entry(
+    false,
+    EXIT.failed,
+    'check the source, the repository and the network with holdfast doctor, then start the run again; if the step only needs more time, raise stallTimeout of the source',
+  ),
   CANCELLED: entry(false, EXIT.cancelled, 'start it again when you are ready'),
   STORE_UNREACHABLE: entry(true, EXIT.unreachable, 'check that the repository can be reached from the worker'),
   STORE_DENIED: entry(false, EXIT.refused, 'give the worker permission to read and write the repository'),

@@ -2,7 +2,7 @@
 import { HoldfastError } from './errors.ts'
 
 /** What says that the repository is at fault, and not the point: another one may give it. */
-export const AT_FAULT: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID']
+export const AT_FAULT: readonly string[] = ['STORE_UNREACHABLE', 'STALLED', 'STORE_DENIED', 'NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID']
 
 export interface PlaceFailure {
   place: string

@@ -22,8 +22,9 @@ export interface Progress {
 }
 
 export interface DriverContext {
-  /** Aborted when the run is cancelled or the worker stops: everything started is stopped before the promise rejects. */
+  /** Aborted when the run is cancelled or stalled, or the worker stops: everything started is stopped before the promise rejects. */
   signal: AbortSignal
+  /** Shown to the operator. A new phase or a changed amount also resets the progress watchdog; see src/process/watchdog.ts. */
   onProgress(progress: Progress): void
 }
 

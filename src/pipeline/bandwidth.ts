@@ -1,5 +1,6 @@
 /** A limit on bytes per second that all uploads through it share. */
 import { setTimeout as delay } from 'node:timers/promises'
+import { allowSilence } from '../process/watchdog.ts'
 
 export interface Bandwidth {
   /** Resolves when the bytes may be sent. */
@@ -20,7 +21,7 @@ export function createBandwidth(limit: number | (() => number | undefined), now:
       const start = Math.max(free, now())
       free = start + (bytes / bytesPerSecond) * 1000
       const wait = start - now()
-      if (wait > 0) await delay(wait, undefined, signal ? { signal } : {})
+      if (wait > 0) await allowSilence(delay(wait, undefined, signal ? { signal } : {}))
     },
   }
 }

@@ -7,6 +7,7 @@ import type { ArtifactSink, Progress } from '../drivers/driver.ts'
 import { startChain } from '../process/chain.ts'
 import type { Command } from '../process/command.ts'
 import type { Store } from '../storage/store.ts'
+import { progressWatchdog } from '../process/watchdog.ts'
 import type { Bandwidth } from './bandwidth.ts'
 import { uploadStream } from './upload.ts'
 
@@ -92,8 +93,10 @@ interface Content {
 }
 
 async function* counted(stream: Readable, content: Content): AsyncGenerator<Buffer> {
+  const watchdog = progressWatchdog()
   try {
     for await (const chunk of stream as AsyncIterable<Buffer>) {
+      watchdog?.noteProgress()
       content.bytes += chunk.length
       content.hasher.update(chunk)
       yield chunk

@@ -1,4 +1,5 @@
 /** A concurrency limit. Who has to wait is told for whom, and the more urgent go first. */
+import { allowSilence, unlessAbandoned } from '../process/watchdog.ts'
 export interface Turns {
   /** Runs the body once there is room. An abort ends the waiting. */
   run<T>(body: () => Promise<T>, options?: TurnOptions): Promise<T>
@@ -53,9 +54,9 @@ export function createTurns(most: number, forUrgent = 0): Turns {
   return {
     async run(body, options = {}) {
       options.signal?.throwIfAborted()
-      const turn = await room(options)
+      const turn = await allowSilence(room(options))
       try {
-        return await body()
+        return await unlessAbandoned(body())
       } finally {
         running.splice(running.indexOf(turn), 1)
         admit()

@@ -27,7 +27,7 @@ export async function startDaemon(command: Command, { logFile, signal }: DaemonO
   const log = openSync(logFile, 'a', 0o640)
   try {
     // The kernel's tie is to the starting thread: from a short-lived one it would end the server too early.
-    const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', log, log], { tied: isMainThread })
+    const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', log, log], { tied: isMainThread, isServer: true })
     launched.child.stdin?.on('error', () => {})
     launched.child.stdin?.end(command.stdin)
     const stop = (options?: TerminateOptions) => terminate(launched, options)

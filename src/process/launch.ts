@@ -1,11 +1,17 @@
 /** Starts one program, in a process group of its own that dies with the worker. Everything else here builds on it. */
 import { type ChildProcess, type StdioOptions, spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
+import { basename } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
 import { type Command, describe } from './command.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { programOf } from './find.ts'
 import { groupAlive } from './group.ts'
 import { type OsUser, userToBecome } from './user.ts'
+import { createUsageProbe } from './usage.ts'
+import { currentWatchdog, progressWatchdog } from './watchdog.ts'
+
+const KILL_AFTER_MS = 10_000
 
 export interface Exit {
   code: number | null
@@ -27,7 +33,7 @@ export interface Launched {
  * `tied`: the kernel sends TERM to it when the thread that started it ends, even by SIGKILL. Without it a dump that
  * waits for a table lock would outlive its worker.
  */
-export function launch(command: Command, stdio: StdioOptions, { tied = true } = {}): Launched {
+export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): Launched {
   const user = userToBecome(command.user)
   const [program, ...args] = wrapped(command, user, tied)
   // A worker's folder may be closed to the other user; programs that look where they are complain.
@@ -49,7 +55,30 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true } = 
     child.once('error', () => done({ code: null, signal: null }))
   })
   if (child.pid === undefined) throw refused(command)
-  return { command, child, pid: child.pid, exited, allGone: () => gone }
+  const launched = { command, child, pid: child.pid, exited, allGone: () => gone }
+  watchProgram(launched, isServer)
+  return launched
+}
+
+/** The CPU time, I/O and successful end of a program are progress of the attempt that started it. After a stall it is killed. */
+function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boolean): void {
+  const watchdog = currentWatchdog()
+  if (!watchdog) return
+  const counts = progressWatchdog() !== undefined
+  const isBusy = createUsageProbe(isServer || command.program === process.execPath)
+  const unwatch = watchdog.watch({
+    label: basename(command.program),
+    isWorking: () => counts && isBusy(pid),
+    async stop() {
+      if (groupAlive(pid)) process.kill(-pid, 'SIGTERM')
+      await Promise.race([exited, delay(KILL_AFTER_MS, undefined, { ref: false })])
+      if (!allGone() && groupAlive(pid)) process.kill(-pid, 'SIGKILL')
+    },
+  })
+  void exited.then(({ code }) => {
+    unwatch()
+    if (counts && code === 0) watchdog.noteProgress()
+  })
 }
 
 // After the change of user, else the kernel would forget the tie.

@@ -5,10 +5,13 @@ import { cancelled, processFailed, tailOf } from './failure.ts'
 import { type Exit, type Launched, launch } from './launch.ts'
 import { drained, keepHead, keepTail, type Output } from './output.ts'
 import { terminate } from './terminate.ts'
+import { allowSilence } from './watchdog.ts'
 
 export interface RunOptions {
   signal?: AbortSignal
+  /** Within this limit the program may be silent: the progress watchdog does not end it, unless `mustProgress` is set. */
   timeoutMs?: number
+  mustProgress?: boolean
   /** Exit codes that are no failure; only 0 by default. */
   accept?: number[]
   /** Kept of each of stdout (its beginning) and stderr (its end); the rest is read and marked as cut. 16 MiB by default. */
@@ -37,7 +40,8 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   const startedAt = performance.now()
   const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', 'pipe', 'pipe'])
   const output = collect(launched, options.maxOutputBytes ?? MAX_OUTPUT)
-  const exit = await exitOrStop(launched, options, output.stderr)
+  const ending = exitOrStop(launched, options, output.stderr)
+  const exit = await (options.timeoutMs === undefined || options.mustProgress ? ending : allowSilence(ending))
   await drained(launched.child.stdout, launched.child.stderr)
   const stderr = output.stderr.text()
   if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailed({ command, exit, stderr })

@@ -1,6 +1,7 @@
 /** Waiting for a condition instead of sleeping. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError } from '../core/errors.ts'
+import { asPolling } from './watchdog.ts'
 
 export interface UntilOptions {
   timeoutMs: number
@@ -21,7 +22,7 @@ export async function until<T>(check: () => Promise<T | undefined | false> | T |
   try {
     for (;;) {
       if (options.signal?.aborted) await late
-      const found = await Promise.race([check(), late])
+      const found = await Promise.race([asPolling(check), late])
       if (found !== undefined && found !== false) return found
       await Promise.race([delay(options.everyMs ?? 50, undefined, { signal: ended.signal }), late])
     }

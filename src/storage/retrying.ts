@@ -4,9 +4,13 @@
  */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../core/errors.ts'
+import { allowSilence, watchRequest } from '../process/watchdog.ts'
 import { measure } from './crc.ts'
 import { type Classes, type ObjectInfo, readAll, type Store, type Upload } from './store.ts'
 import { type BeginTries, createTries, type TryOptions } from './tries.ts'
+
+/** A store may read the whole object again to complete an upload, and says nothing meanwhile. It is allowed 10 MB/s. */
+const COMPLETE_BYTES_PER_MS = 10_000
 
 export function createRetryingStore(store: Store, options: TryOptions = {}): Store {
   const begin = createTries(store.name, options)
@@ -55,8 +59,9 @@ export function createRetryingStore(store: Store, options: TryOptions = {}): Sto
 }
 
 const retryingClasses = (classes: Classes, begin: BeginTries): Classes => ({
+  // Copies a large object in many requests, each of which has its own timeout.
   moveTo: (key, storageClass, signal) =>
-    attempt(begin, `move ${key} to ${storageClass}`, () => classes.moveTo(key, storageClass, signal), signal),
+    attempt(begin, `move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
   thaw: (key, how) => attempt(begin, `thaw ${key}`, () => classes.thaw(key, how)),
 })
 
@@ -64,7 +69,7 @@ async function attempt<T>(begin: BeginTries, what: string, call: (number: number
   const tries = begin(what, signal)
   for (let number = 1; ; number++) {
     try {
-      return await call(number)
+      return await watchRequest({ label: `the repository to ${what}` }, call(number))
     } catch (error) {
       await tries.failed(error)
     }
@@ -134,7 +139,7 @@ function retryingUpload(store: Store, begin: BeginTries, upload: Upload): Upload
     complete: (whole) =>
       attempt(begin, `complete the upload of ${key}`, async (number) => {
         try {
-          return await upload.complete(whole)
+          return await allowSilence(upload.complete(whole), whole.size / COMPLETE_BYTES_PER_MS)
         } catch (error) {
           const own = number > 1 && isAnswered(error) ? await ownSuccess(store, key, whole) : undefined
           if (own) return own

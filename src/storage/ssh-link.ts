@@ -11,6 +11,7 @@ import { type Daemon, startDaemon } from '../process/daemon.ts'
 import { run } from '../process/run.ts'
 import { shellWord } from '../core/shell.ts'
 import { until } from '../process/wait.ts'
+import { withoutWatchdog } from '../process/watchdog.ts'
 import { FAR } from './ssh-far.ts'
 
 export interface Link {
@@ -46,7 +47,7 @@ export function createLink(config: SshRepositoryConfig, name: string): Link {
   }
   const connected = (): Promise<Master> => {
     if (master) return master
-    const opening = openMaster(config, name, forgetMaster)
+    const opening = withoutWatchdog(() => openMaster(config, name, forgetMaster))
     opening.catch(forgetMaster)
     master = opening
     return opening

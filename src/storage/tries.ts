@@ -1,6 +1,7 @@
 /** How often and how long something is tried again, and the error that says so at the end. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
+import { progressWatchdog } from '../process/watchdog.ts'
 
 export interface TryOptions {
   /** Tries of one call, the first included; 6 by default. */
@@ -23,6 +24,7 @@ export function createTries(store: string, { attempts = 6, firstPauseMs = 200, m
   return (what, signal) => {
     let failures: string[] = []
     let since = performance.now()
+    const watchdog = progressWatchdog()
     return {
       async failed(error) {
         if (!isPassing(error)) throw error
@@ -32,6 +34,7 @@ export function createTries(store: string, { attempts = 6, firstPauseMs = 200, m
         await delay(pause * (1 - Math.random() / 2), undefined, { signal })
       },
       progressed() {
+        watchdog?.noteProgress()
         if (failures.length === 0) return
         failures = []
         since = performance.now()

@@ -28,6 +28,8 @@ export interface StackOptions {
   home?: string
   /** As in holdfast.yaml. */
   sets?: object
+  /** More repositories, as in holdfast.yaml. */
+  repositories?: object
   /** The worker bundles its workflows itself, as it does wherever it is installed, which takes seconds; else it has those of the run. */
   bundles?: boolean
 }
@@ -50,7 +52,14 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     const temporal = await startTemporal()
     cleanup.add(() => temporal.stop())
     const kept = await keptIn(options.home ?? dir)
-    const configFile = await writeConfig({ dir, kept, address: temporal.address, samples, sets: options.sets ?? {} })
+    const configFile = await writeConfig({
+      dir,
+      kept,
+      address: temporal.address,
+      samples,
+      sets: options.sets ?? {},
+      more: options.repositories ?? {},
+    })
     const client = await connectClient({ address: temporal.address, namespace: 'default' })
     cleanup.add(() => client.connection.close())
     await registerSearchAttributes(client)
@@ -102,9 +111,10 @@ interface ConfigParts {
   address: string
   samples: Record<string, SampleSource>
   sets: object
+  more: object
 }
 
-async function writeConfig({ dir, kept, address, samples, sets }: ConfigParts): Promise<string> {
+async function writeConfig({ dir, kept, address, samples, sets, more }: ConfigParts): Promise<string> {
   const { hot, encryption, signing } = kept
   const scratchDir = join(dir, 'scratch')
   await mkdir(scratchDir, { mode: 0o755 })
@@ -112,7 +122,7 @@ async function writeConfig({ dir, kept, address, samples, sets }: ConfigParts): 
   const file = join(dir, 'holdfast.yaml')
   const config = {
     temporal: { address },
-    repositories: { hot: { type: 'folder', path: hot } },
+    repositories: { hot: { type: 'folder', path: hot }, ...more },
     encryption,
     signing,
     sources: Object.fromEntries(sources),

@@ -51,3 +51,5 @@ export const undoOn = (host: string | undefined): ActivityOptions =>
   host
     ? { ...compensation, taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
     : { ...compensation, taskQueue: DATA_QUEUE }
+/** For removing the leftovers of a failed run. A source or repository that stays away must not keep the run, and its locks, for ever. */
+export const cleanupOf = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })

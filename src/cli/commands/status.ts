@@ -18,6 +18,7 @@ import { type CopiesStatus, type Repositories, restoreSecondsOf } from '../../st
 import { runStatus } from '../run-status.ts'
 import { type SourceStatus, statusOf } from '../../state/source-status.ts'
 import { copiesLines, fillLine, objectiveLines, statusLines, windowLines } from '../status-lines.ts'
+import { progressIn, progressText } from '../../runs/progress.ts'
 import { problemLines, surveyAll } from './points.ts'
 
 interface Options {
@@ -29,6 +30,8 @@ interface Running {
   workflowId: string
   type: string
   since: string
+  /** Set while a step waits for a slot, like `waiting for a free slot behind backup/orders`. */
+  waiting?: string
 }
 interface Status {
   sources: SourceStatus[]
@@ -114,7 +117,10 @@ async function windowOf(driver: () => ReturnType<LogDrivers['repositoryDriver']>
 async function runsUnderWay(client: Client): Promise<Running[]> {
   const found: Running[] = []
   for await (const { type, workflowId, startTime } of client.workflow.list({ query: "ExecutionStatus = 'Running'" })) {
-    if (type !== 'resourceLock') found.push({ workflowId, type, since: startTime.toISOString() })
+    if (type === 'resourceLock') continue
+    const progress = progressIn(await client.workflow.getHandle(workflowId).describe())
+    const [waiting] = progress.filter(({ behind }) => behind).map(progressText)
+    found.push({ workflowId, type, since: startTime.toISOString(), ...(waiting !== undefined && { waiting }) })
   }
   return found
 }
@@ -129,7 +135,9 @@ function linesOf({ sources, copies, repositories, problems, running, keys, tempo
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
     ...problemLines(problems),
     ...(keys ? keyCheckLines(keys) : []),
-    ...running.map(({ type, workflowId, since }) => `running ${type} ${workflowId} since ${since}`),
+    ...running.map(
+      ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
+    ),
     ...(temporal
       ? [
           `${temporal.code}: ${temporal.message}`,

@@ -35,6 +35,15 @@ const migration = z.strictObject({
   check: command.optional().describe('command that checks the result: exit code 0 if all is well'),
 })
 
+export const DEFAULT_STALL_TIMEOUT = '15m'
+
+/** The setting of the progress watchdog, with a driver's default. */
+export const stallTimeoutOf = (fallback: string) =>
+  duration
+    .regex(/^0*[1-9]/, 'write a duration above zero, like 15m')
+    .default(fallback)
+    .describe('a step of a backup, verification, copy or restore fails if it makes no progress for this long')
+
 export const everySource = {
   host: taskHost.optional(),
   repository: name.describe('repository for its backups'),
@@ -63,6 +72,7 @@ export const everySource = {
     .optional(),
   autoVerify: z.boolean().default(false).describe('verify every backup right away, by a full comparison with the source'),
   sizeLimit: size.optional().describe('holdfast stats warns if all backups together are larger, like 100GB'),
+  stallTimeout: stallTimeoutOf(DEFAULT_STALL_TIMEOUT),
   windows: windowsSchema.optional(),
   applications: z.array(name).default([]).describe('applications to stop, in this order, during a restore in place'),
   projections: z.array(name).default([]).describe('projections to rebuild after a restore in place'),

@@ -8,6 +8,7 @@ import { createS3Client } from '../../storage/s3-client.ts'
 import { s3Problem } from '../../storage/s3-errors.ts'
 import { type BeginTries, createTries } from '../../storage/tries.ts'
 import type { DriverWiring } from '../driver.ts'
+import { watchRequest } from '../../process/watchdog.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 export interface Origin {
@@ -90,7 +91,7 @@ function bucketOf({ bucket: name, endpoint }: BucketSourceConfig, client: S3Clie
     async call(what, key, signal, work) {
       for (const tries = begin(`${what} ${key}`, signal); ; ) {
         try {
-          return await work()
+          return await watchRequest({ label: title }, work())
         } catch (error) {
           await tries.failed(problem(error, what, key))
         }

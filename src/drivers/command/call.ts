@@ -59,6 +59,7 @@ export function createCaller(config: CommandSourceConfig, { source, secret }: Pi
       try {
         const result = await run(made, {
           timeoutMs,
+          mustProgress: true,
           maxOutputBytes: 4 * 1024 * 1024,
           ...(signal && { signal }),
           ...(accept && { accept }),

@@ -1,6 +1,6 @@
 /** What a source of this driver is configured with. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { assertionName, everySource, schedulesOf, stallTimeoutOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const program = z
@@ -46,6 +46,8 @@ export const commandSource = z.strictObject({
     .default({})
     .describe('more environment variables for all commands'),
   timeout: duration.default('6h').describe('how long each command may take'),
+  // A healthy command may wait for a remote system without output, CPU time or I/O.
+  stallTimeout: stallTimeoutOf('6h'),
   osUser: z.string().optional().describe('user that runs the commands if the worker runs as root'),
 })
 export type CommandSourceConfig = z.infer<typeof commandSource>

@@ -3,6 +3,7 @@ import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
 import { createOmissions, excludedBy, type OmissionReason, type Omissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { noteProgress } from '../../process/watchdog.ts'
 import { type Entry, entryOfStat } from './entries.ts'
 import { below, type BytePath, join, pathBelow, shown } from './names.ts'
 import type { Selection } from './selection.ts'
@@ -107,6 +108,7 @@ async function namesIn(root: string, folder: BytePath): Promise<string[]> {
     // The type of Dirent knows no encoding; with latin1 a name has one character for each of its bytes.
     const entries = await opendir(pathBelow(root, folder), { encoding: 'latin1', bufferSize: 1024 })
     for await (const entry of entries) {
+      noteProgress()
       names.push(`${entry.name}\0${letterOf(entry)}`)
     }
   } catch (error) {
@@ -156,6 +158,7 @@ export async function* statTree(root: string, selection: Selection, passed?: Pas
   const look = async function* (): AsyncGenerator<Entry> {
     const found = await Promise.all(batch.map((one) => entryAt(root, one.path)))
     batch = []
+    noteProgress()
     yield* found.filter((entry) => entry !== undefined)
   }
   for await (const one of walk(root, selection, passed)) {

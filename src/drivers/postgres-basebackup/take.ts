@@ -8,6 +8,7 @@ import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
 import type { ArtifactSink, CaptureRequest, DriverContext } from '../driver.ts'
 import { pgEnvironment } from '../postgres-common/words.ts'
+import { sessionName } from '../postgres-common/watch-sessions.ts'
 import type { TakenFacts } from './backup-manifest.ts'
 
 /** Archives of a backup, in the order in which pg_combinebackup takes them. */
@@ -96,7 +97,7 @@ function backupCommand({ binDir, connection, startFast }: Taking, id: string, ma
       '--no-password',
       ...(manifest === undefined ? [] : [`--incremental=${manifest}`]),
     ],
-    env: { ...pgEnvironment(connection), LC_ALL: 'C' },
+    env: { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), LC_ALL: 'C' },
   }
 }
 

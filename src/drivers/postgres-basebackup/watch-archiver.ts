@@ -5,6 +5,7 @@ import type { DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { endSessions } from '../postgres-logical/capture.ts'
 import { ARCHIVE_MS } from '../postgres-physical/switch-wal.ts'
+import { asPolling } from '../../process/watchdog.ts'
 
 /**
  * Ends the WAL sender of this name if it waits for an archiver that makes no progress, and resolves to the reason; to nothing once
@@ -18,7 +19,7 @@ export async function watchArchiver(
   let last: { archived: string; at: number } | undefined
   while (await delay(last ? 1_000 : 5_000, true, { signal }).catch(() => false)) {
     // A refused connection must not end a backup that still runs: the next look tries again.
-    const archived = await archivedWhileWaiting(connection, sender).catch(() => undefined)
+    const archived = await asPolling(() => archivedWhileWaiting(connection, sender)).catch(() => undefined)
     if (archived === undefined || signal.aborted) continue
     if (archived !== last?.archived) last = { archived, at: performance.now() }
     onProgress({ phase: 'wait for the archive' })

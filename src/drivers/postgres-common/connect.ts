@@ -2,12 +2,19 @@
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
 import { beginSession, startOptions } from './session.ts'
 import { describeConnection, parseConnection, type ConnectionWords } from './words.ts'
+import { sessionName, setSessionQuery } from './watch-sessions.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionWords } from './words.ts'
 
 export type Client = pg.Client
+
+// Injected, because this module depends on the session names that watch-sessions.ts gives out.
+setSessionQuery((connection, sql, name) =>
+  withClient(connection, { signal: AbortSignal.timeout(15_000) }, async (client) => (await client.query(sql, [name])).rows.length),
+)
 
 export interface ConnectOptions {
   /** Another database of the same server. */
@@ -27,12 +34,13 @@ export async function connect(connection: string, options: ConnectOptions = {}):
   const place = describeConnection(connection)
   const modes = await encryptions(words)
   for (const [index, ssl] of modes.entries()) {
-    const config = await clientOptions(words, options)
+    const config = { ...(await clientOptions(words, options)), application_name: sessionName(connection, options) }
     const client = new pg.Client({ ...config, ssl })
     client.on('error', () => {})
     const stop = () => client.connection.stream.destroy()
     options.signal?.addEventListener('abort', stop, { once: true })
     client.on('end', () => options.signal?.removeEventListener('abort', stop))
+    watchClient(client, place)
     try {
       options.signal?.throwIfAborted()
       await client.connect()
@@ -47,6 +55,18 @@ export async function connect(connection: string, options: ConnectOptions = {}):
     }
   }
   throw unreachable(place, new Error('no way to connect'))
+}
+
+/** An answered query is progress. After a stall the socket is closed, which rejects the queries that wait for it. */
+function watchClient(client: Client, place: string): void {
+  const watchdog = currentWatchdog()
+  if (!watchdog) return
+  client.once('end', watchdog.watch({ stop: () => void client.connection.stream.destroy() }))
+  const query = client.query.bind(client) as (...args: unknown[]) => unknown
+  client.query = ((...args: unknown[]) => {
+    const result = query(...args)
+    return result instanceof Promise ? watchRequest({ label: `a query on ${place}` }, result) : result
+  }) as Client['query']
 }
 
 /** Runs `use` with a session that is ended afterwards in any case. */
@@ -75,7 +95,6 @@ async function clientOptions(
   const seconds = Number(words['connect_timeout'] ?? '15')
   const password = words['password'] ?? (words['passfile'] ? await fromPassFile(words['passfile'], words, options.database) : undefined)
   return {
-    application_name: options.applicationName ?? words['application_name'] ?? 'holdfast',
     connectionTimeoutMillis: options.timeoutMs ?? (seconds > 0 ? seconds * 1000 : 15_000),
     keepAlive: true,
     ...(words['host'] || words['hostaddr'] ? { host: words['hostaddr'] ?? words['host'] } : {}),

@@ -9,6 +9,8 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
 import { linkShortPath, shortPath } from '../common/short-path.ts'
+import { createUsageProbe } from '../../process/usage.ts'
+import { currentWatchdog } from '../../process/watchdog.ts'
 import { giveTo, makeFolder, postgresUser } from './folder.ts'
 import { preloadOf } from './preload.ts'
 import { majorOf, versionOfFiles } from './programs.ts'
@@ -91,6 +93,7 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
     .map(([name, value]) => `-c ${shellQuoted(`${name}=${value}`)}`)
     .join(' ')
   const seconds = Math.ceil((options.timeoutMs ?? 120_000) / 1000)
+  watchInstance(dataDir)
   try {
     await run(
       {
@@ -99,7 +102,7 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
         cwd: dataDir,
         args: ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', words],
       },
-      { timeoutMs: seconds * 1000 + 15_000, ...(options.signal ? { signal: options.signal } : {}) },
+      { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, ...(options.signal ? { signal: options.signal } : {}) },
     )
   } catch (error) {
     throw await startFailure(dataDir, logFile, error)
@@ -107,6 +110,16 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
   const started = await runningInstance(dataDir)
   if (!started) throw await startFailure(dataDir, logFile, new Error('it stopped right after its start'))
   return { pid: started.pid, port: started.port, socketDir, logFile }
+}
+
+/** WAL replay and checkpoints report nothing, but use CPU and I/O. The server is not a child of the worker, so it is found by its pid file. */
+function watchInstance(dataDir: string): void {
+  const isBusy = createUsageProbe(true)
+  const isWorking = async () => {
+    const running = await runningInstance(dataDir)
+    return running !== undefined && isBusy(running.pid)
+  }
+  currentWatchdog()?.watch({ isWorking, stop: () => stopPostmaster(dataDir, 5_000) }, dataDir)
 }
 
 /** Stops it: fast, then immediate, then by SIGKILL of all that works in the data directory. Not running is no error. */

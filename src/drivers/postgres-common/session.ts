@@ -5,7 +5,9 @@
  * and quotes that Holdfast does not expect.
  */
 import type { Client } from 'pg'
+import { currentWatchdog } from '../../process/watchdog.ts'
 import { type ConnectionWords, parseConnection, pgEnvironment } from './words.ts'
+import { sessionName } from './watch-sessions.ts'
 
 /**
  * Settings of the startup packet win over those of databases and roles. Not among them is `default_transaction_read_only`: a
@@ -24,6 +26,15 @@ const AT_START: Readonly<Record<string, string>> = {
   DateStyle: 'ISO',
   default_transaction_isolation: 'read\\ committed',
   local_preload_libraries: '',
+}
+
+/** Makes the server drop a session, and its locks, if the worker is cut off and cannot end the session after a stall. */
+function deadClientSettings(): Record<string, string> {
+  const watchdog = currentWatchdog()
+  if (!watchdog) return {}
+  // Well above the stall timeout: the setting also applies while a slow repository keeps the client from reading.
+  const timeoutMs = Math.min(Math.max(4 * watchdog.timeoutMs, 600_000), 2 ** 31 - 1)
+  return { tcp_keepalives_idle: '60', tcp_keepalives_interval: '30', tcp_user_timeout: String(timeoutMs) }
 }
 
 /** Of newer versions: unknown to an older server, which refuses a startup packet that names them. */
@@ -60,7 +71,8 @@ export function withSettings({ options }: ConnectionWords, settings: Readonly<Re
 }
 
 /** `options` with which `beginSession` finds the session that it expects. */
-export const startOptions = (words: ConnectionWords): string => withSettings(words, { ...AT_START, [ARRIVED]: 'own' })
+export const startOptions = (words: ConnectionWords): string =>
+  withSettings(words, { ...AT_START, ...deadClientSettings(), [ARRIVED]: 'own' })
 
 /** The first statement of each session. False, and nothing is set, where a pooler dropped the options. */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
@@ -89,7 +101,8 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
  * for the tables that a selection names.
  */
 export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> {
-  return { ...pgEnvironment(connection), PGOPTIONS: withSettings(parseConnection(connection), { ...AT_START, ...more }) }
+  const options = withSettings(parseConnection(connection), { ...AT_START, ...deadClientSettings(), ...more })
+  return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
 /** That of psql. */

@@ -5,6 +5,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
+import { asPolling } from '../../process/watchdog.ts'
 
 /** A snapshot that is of no use: it has to be taken anew. */
 export class Rewritten extends Error {
@@ -52,11 +53,13 @@ export async function requireNoQueue(client: Client, applicationName: string, lo
   await Promise.race(locked)
   while (!all) {
     // What a transaction has once read of pg_stat_activity stays as it was.
-    await client.query('select pg_catalog.pg_stat_clear_snapshot()')
-    const { rows } = await client.query<{ name: string }>(
-      `select distinct l.relation::pg_catalog.regclass::text as name from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
+    await asPolling(() => client.query('select pg_catalog.pg_stat_clear_snapshot()'))
+    const { rows } = await asPolling(() =>
+      client.query<{ name: string }>(
+        `select distinct l.relation::pg_catalog.regclass::text as name from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
        where a.application_name = $1 and l.locktype = 'relation' and not l.granted`,
-      [applicationName],
+        [applicationName],
+      ),
     )
     if (rows.length > 0) throw new Rewritten(rows.map(({ name }) => name))
     await delay(100)

@@ -4,6 +4,7 @@ import type { Artifact, Reference } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
 import { parseConnection } from '../postgres-common/connect.ts'
+import { watchSessions } from '../postgres-common/watch-sessions.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
 import { removeGivenUp, typeToTake } from './given-up.ts'
 import { segmentsToMark, storeOwnWal } from './own-wal.ts'
@@ -31,7 +32,8 @@ export async function capturePhysical(
   const { engine } = on
   const warnings: string[] = []
   await settleTimeline(on.connection)
-  const { backup, again } = await takeOnce(on, context, request, warnings)
+  // pgBackRest is silent while the server runs the checkpoint at the start of a backup.
+  const { backup, again } = await watchSessions(on.connection, 'pgBackRest [backup]', takeOnce(on, context, request, warnings))
   // Now that there is a full backup, an older one that was the last may go.
   warnings.push(...(await removeGivenUp(engine)))
   context.onProgress({ phase: 'mark' })

@@ -7,6 +7,7 @@ import { QdrantClient } from '@qdrant/js-client-rest'
 import { Agent } from 'undici'
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
+import { watchRequest, type WatchedResource } from '../../process/watchdog.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import { explained } from './errors.ts'
 
@@ -71,7 +72,8 @@ export async function withServer<T>(
     const init = { signal: cancel ? AbortSignal.any([cancel, timeout.signal]) : timeout.signal, dispatcher } as RequestInit
     try {
       cancel?.throwIfAborted()
-      const { data } = await request(api, init)
+      const watched = setting === 'snapshot' ? snapshotWork({ url: `${url}:${port}${prefix}`, dispatcher, timeouts }) : {}
+      const { data } = await watchRequest({ label: `Qdrant at ${place.url}`, ...watched }, request(api, init))
       if (data?.result === undefined)
         throw new HoldfastError('SOURCE_UNFIT', `${place.url}: ${what}: the answer has no result`, { object: place.url })
       return data.result
@@ -83,6 +85,17 @@ export async function withServer<T>(
     return await use({ url: `${url}:${port}${prefix}`, headers, ca, dispatcher, timeouts, signal, ask })
   } finally {
     await dispatcher.destroy()
+  }
+}
+
+/** Qdrant reports nothing while it creates or recovers a snapshot. It counts as working while it answers, up to `timeouts.snapshot`. */
+export function snapshotWork({ url, dispatcher, timeouts }: Pick<Server, 'url' | 'dispatcher' | 'timeouts'>): WatchedResource {
+  return {
+    async isWorking() {
+      const reply = await fetch(`${url}/healthz`, { dispatcher, signal: AbortSignal.timeout(timeouts.request) } as RequestInit)
+      await reply.body?.cancel()
+      return reply.status < 500
+    },
   }
 }
 

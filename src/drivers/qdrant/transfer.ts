@@ -8,9 +8,10 @@ import { request as httpsRequest } from 'node:https'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { HoldfastError } from '../../core/errors.ts'
+import { watchRequest } from '../../process/watchdog.ts'
 import type { SnapshotDescription } from './collections.ts'
 import { explained, refusal, saidBy } from './errors.ts'
-import type { Server } from './server.ts'
+import { type Server, snapshotWork } from './server.ts'
 
 export type Expected = Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
 
@@ -103,7 +104,9 @@ export async function upload(server: Server, { collection, file, bytes, sha256, 
     }
     yield tail
   }
-  const [sent, replied] = await Promise.allSettled([pipeline(Readable.from(form(), { objectMode: false }), sending), replyOf(sending)])
+  const recovery = { isWorking: async () => sending.writableFinished && (await snapshotWork(server).isWorking?.()) === true }
+  const reply = watchRequest(recovery, replyOf(sending))
+  const [sent, replied] = await Promise.allSettled([pipeline(Readable.from(form(), { objectMode: false }), sending), reply])
   // A server that refuses at once closes the connection under what is still being sent: its answer says more.
   if (broken !== undefined) throw broken
   if (replied.status === 'fulfilled') return requireRecovered(server, what, replied.value)

@@ -6,6 +6,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { markOf, stopMarked } from '../../process/marked.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
+import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
 import { ask, filled, leaderOf, metricsOf } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { configIn, dataIn, nodeIn } from './places.ts'
@@ -37,7 +38,7 @@ export async function copyForNode(config: RaftClusterConfig, dir: string): Promi
   const node = nodeIn(dir)
   await stopMarked(dir)
   await rm(node, { recursive: true, force: true })
-  await cp(dataIn(dir), node, { recursive: true, preserveTimestamps: true })
+  await allowSilence(cp(dataIn(dir), node, { recursive: true, preserveTimestamps: true }), LOCAL_IO_MS)
   const { scratch } = config
   const files = Object.entries(scratch?.config ?? {})
   if (files.length === 0) return

@@ -2,6 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { Redis, type RedisOptions } from 'ioredis'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
 import type { RedisSourceConfig } from './config.ts'
 
 export type Client = Redis
@@ -40,9 +41,9 @@ function parseUrl(text: string): URL {
 export const placeOf = ({ host, port }: Server): string => `${host}:${port}`
 
 /** Runs `use` with a connection that is ended afterwards in any case. */
-export async function withServer<T>(server: Server, use: (client: Client) => Promise<T>): Promise<T> {
+export async function withServer<T>(server: Server, use: (client: Client) => Promise<T>, options: RedisOptions = {}): Promise<T> {
   const { tls, ...rest } = server
-  return withClient({ ...rest, ...(tls && { tls: await tlsOf(server) }) }, placeOf(server), use)
+  return withClient({ ...options, ...rest, ...(tls && { tls: await tlsOf(server) }) }, placeOf(server), use)
 }
 
 /** The same over a socket in the file system. */
@@ -65,6 +66,7 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   client.on('error', (error: unknown) => {
     lost ??= error
   })
+  const unwatch = watchClient(client, place)
   try {
     await client.connect()
     // A server that refuses writes can still be read, and needs a backup more than ever.
@@ -73,8 +75,35 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   } catch (error) {
     throw explained(place, error, lost)
   } finally {
+    unwatch?.()
     client.disconnect()
   }
+}
+
+/** Every reply is progress, also to a poll: the loops that poll Redis continue only while it reports that it saves or loads. */
+function watchClient(client: Client, place: string): (() => void) | undefined {
+  const watchdog = currentWatchdog()
+  let bytesRead = 0
+  return watchdog?.watch({
+    label: `Redis at ${place}`,
+    isWorking() {
+      const before = bytesRead
+      bytesRead = client.stream.bytesRead
+      return bytesRead > before
+    },
+    stop: () => void client.stream?.destroy(),
+  })
+}
+
+const PROBE_MS = 15_000
+
+/** While the request runs, a save on the server is progress: a replica receives nothing until the RDB is written. */
+export function watchSave<T>(server: Server, request: Promise<T>): Promise<T> {
+  const isSaving = async (client: Client) => {
+    const info = await infoOf(client, 'persistence')
+    return info['rdb_bgsave_in_progress'] === '1' || info['aof_rewrite_in_progress'] === '1'
+  }
+  return watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: PROBE_MS }) }, request)
 }
 
 async function tlsOf({ host, tls = {} }: Server): Promise<NonNullable<RedisOptions['tls']>> {

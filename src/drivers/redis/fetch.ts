@@ -6,7 +6,7 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { type Client, cliOf, infoOf, placeOf, refusalError, type Server, withServer, writeRefusal } from './connect.ts'
+import { type Client, cliOf, infoOf, placeOf, refusalError, type Server, watchSave, withServer, writeRefusal } from './connect.ts'
 
 /** Into a file and not a pipe: in a pipe, 40 bytes of the protocol follow the RDB. */
 export async function fetchByReplication(
@@ -24,7 +24,10 @@ export async function fetchByReplication(
     )
   }, 1_000)
   try {
-    const { stderr } = await run({ program: config.programs.cli, args: [...args, '--rdb', file], env }, { signal, accept: [0, 1] })
+    const { stderr } = await watchSave(
+      server,
+      run({ program: config.programs.cli, args: [...args, '--rdb', file], env }, { signal, accept: [0, 1] }),
+    )
     if (!/Transfer finished with success/.test(stderr))
       throw new HoldfastError(
         'PROCESS_FAILED',

@@ -2,6 +2,7 @@
 import type { Inventory, Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { createUnorderedDigest } from '../common/unordered-digest.ts'
+import { noteProgress } from '../../process/watchdog.ts'
 import { isStatus, type Vault } from './server.ts'
 
 export interface SealStatus {
@@ -86,6 +87,7 @@ async function keysOf(vault: Vault, mount: string, onProgress: () => void): Prom
     onProgress()
     const names = await listOf(vault, `${mount}metadata/${folder}`)
     if (!names) return undefined
+    noteProgress()
     for (const name of names) {
       if (name.endsWith('/')) {
         folders.push(folder + name)

@@ -1,0 +1,210 @@
+/**
+ * Ends work that makes no progress. The watchdog of the current attempt is found through AsyncLocalStorage, so the shared layers
+ * (programs, stores, database sessions) give it evidence on behalf of every driver. Without a watchdog these functions do nothing.
+ */
+import { AsyncLocalStorage } from 'node:async_hooks'
+import { randomBytes } from 'node:crypto'
+
+/** Something that an attempt holds or waits for: a program, a connection, a request. */
+export interface WatchedResource {
+  /** Names it in the error of a stall, like `pg_dump`. */
+  label?: string
+  /** Polled while there is no other progress. True if it works although it reports nothing; an error counts as false. */
+  isWorking?(): Promise<boolean> | boolean
+  /** Releases it after a stall. May be called twice. An error's message becomes part of the stall's error. */
+  stop?(): Promise<void> | void
+}
+
+export interface Stall {
+  /** Labels of the resources that were open. */
+  waitingFor: string[]
+  /** Why resources could not be released. */
+  leftovers: string[]
+}
+
+export interface WatchdogOptions {
+  timeoutMs: number
+  /** Makes the error that a stalled attempt ends with. */
+  errorOf(stall: Stall): Error
+}
+
+/** A probe or a release that takes longer is not waited for: it may hang on the same dead connection. */
+const ANSWER_MS = 20_000
+/** How long stalled work may take for its own clean-up before it is abandoned. */
+const CLEANUP_MS = 30_000
+const LONGEST_TICK_MS = 30_000
+
+const storage = new AsyncLocalStorage<{ watchdog: Watchdog; isPolling: boolean }>()
+
+export class Watchdog {
+  /** Unique to the attempt, for naming its sessions on a server. */
+  readonly id = randomBytes(4).toString('hex')
+  readonly timeoutMs: number
+  readonly #errorOf: WatchdogOptions['errorOf']
+  readonly #resources = new Map<unknown, WatchedResource>()
+  readonly #probes = new Map<WatchedResource, Promise<void>>()
+  readonly #stalled = new AbortController()
+  readonly #abandoned = new AbortController()
+  // Counted in ticks and not by the clock, so that time in which the worker itself was frozen does not count.
+  #idleMs = 0
+  #silentMs = 0
+  #exemptions = 0
+
+  constructor({ timeoutMs, errorOf }: WatchdogOptions) {
+    this.timeoutMs = timeoutMs
+    this.#errorOf = errorOf
+  }
+
+  /** Aborted when a stall is detected. */
+  get signal(): AbortSignal {
+    return this.#stalled.signal
+  }
+
+  /** Aborted when stalled work is no longer waited for. */
+  get abandoned(): AbortSignal {
+    return this.#abandoned.signal
+  }
+
+  /** True if the last progress is older than the timeout, including time under `allowSilence`. */
+  get isOverdue(): boolean {
+    return this.#silentMs > this.timeoutMs
+  }
+
+  noteProgress(): void {
+    this.#idleMs = 0
+    this.#silentMs = 0
+  }
+
+  /** Returns the function that ends the watching. A resource replaces an earlier one with the same key. */
+  watch(resource: WatchedResource, key: unknown = resource): () => void {
+    this.#resources.set(key, resource)
+    return () => void this.#resources.delete(key)
+  }
+
+  /** Suspends the timeout until the returned function is called, once. */
+  suspend(): () => void {
+    this.#exemptions += 1
+    return () => {
+      this.#exemptions -= 1
+    }
+  }
+
+  /** Runs the work. After a stall it throws the error of `errorOf`, even if the work ignores the signal and never settles. */
+  async run<T>(body: () => Promise<T>): Promise<T> {
+    const work = storage.run({ watchdog: this, isPolling: false }, async () => body())
+    const settled = work.then(
+      () => true,
+      () => true,
+    )
+    if (!(await this.#awaitStall(settled))) return work
+    const waitingFor = [...new Set([...this.#resources.values()].flatMap(({ label }) => label ?? []))]
+    this.#stalled.abort(this.#errorOf({ waitingFor, leftovers: [] }))
+    const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), within(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
+    // The clean-up of the work may have opened connections that hang too.
+    const left = hasEnded ? leftovers : await this.#stopAll()
+    const error = this.#errorOf({ waitingFor, leftovers: left })
+    this.#abandoned.abort(error)
+    throw error
+  }
+
+  /** Resolves with true at a stall, and with false when the work has settled. */
+  #awaitStall(settled: Promise<unknown>): Promise<boolean> {
+    const tickMs = Math.min(this.timeoutMs / 5, LONGEST_TICK_MS)
+    const { promise, resolve } = Promise.withResolvers<boolean>()
+    const tick = async () => {
+      const wasQuiet = this.#idleMs > 0
+      this.#silentMs += tickMs
+      this.#idleMs = this.#exemptions > 0 ? 0 : this.#idleMs + tickMs
+      if (!wasQuiet) return
+      const probed = this.#probeAll()
+      if (this.#idleMs <= this.timeoutMs) return
+      await within(ANSWER_MS, probed)
+      if (this.#idleMs > this.timeoutMs) resolve(true)
+    }
+    const timer = setInterval(() => void tick(), tickMs)
+    void settled.then(() => resolve(false))
+    return promise.finally(() => clearInterval(timer))
+  }
+
+  #probeAll(): Promise<unknown> {
+    for (const resource of this.#resources.values()) {
+      if (!resource.isWorking || this.#probes.has(resource)) continue
+      const probe = async () => {
+        if (await resource.isWorking?.()) this.noteProgress()
+      }
+      const done = () => void this.#probes.delete(resource)
+      this.#probes.set(resource, probe().then(done, done))
+    }
+    return Promise.all(this.#probes.values())
+  }
+
+  async #stopAll(): Promise<string[]> {
+    const problems = new Set<string>()
+    const stops = [...this.#resources.values()].map(async (resource) => resource.stop?.())
+    await within(ANSWER_MS, Promise.all(stops.map((stop) => stop.catch((error: Error) => problems.add(error.message)))))
+    return [...problems]
+  }
+}
+
+/** The result, or undefined after `ms`. */
+function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
+  const late = Promise.withResolvers<undefined>()
+  const timer = setTimeout(() => late.resolve(undefined), ms)
+  return Promise.race([work, late.promise]).finally(() => clearTimeout(timer))
+}
+
+export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
+
+/** The watchdog that work done here counts for: none inside `asPolling`. Keep it if the evidence arrives in a callback. */
+export function progressWatchdog(): Watchdog | undefined {
+  const store = storage.getStore()
+  return store?.isPolling ? undefined : store?.watchdog
+}
+
+/** Records that a unit of work was completed, such as a request or a chunk. Never call it from a timer. */
+export const noteProgress = (): void => progressWatchdog()?.noteProgress()
+
+/** Runs a status check. Its queries and programs are not progress, because a loop can repeat them for ever. */
+export function asPolling<T>(check: () => T): T {
+  const watchdog = currentWatchdog()
+  return watchdog ? storage.run({ watchdog, isPolling: true }, check) : check()
+}
+
+/** Starts something that the attempt does not own, such as a connection that other attempts share. */
+export const withoutWatchdog = <T>(start: () => T): T => storage.exit(start)
+
+/** Watches the resource until the request settles. Its success is progress. */
+export async function watchRequest<T>(resource: WatchedResource, request: Promise<T>): Promise<T> {
+  const unwatch = currentWatchdog()?.watch(resource)
+  try {
+    const result = await request
+    noteProgress()
+    return result
+  } finally {
+    unwatch?.()
+  }
+}
+
+/** Limit for local file operations that give no evidence, such as copying a large file or removing a large tree. */
+export const LOCAL_IO_MS = 6 * 3_600_000
+
+/** Suspends the timeout during a deliberate wait, or a step that cannot give evidence: for at most `limitMs`, if given. */
+export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promise<T> {
+  const resume = progressWatchdog()?.suspend()
+  if (!resume) return work
+  // setTimeout takes a longer delay for 1 ms.
+  const ended = limitMs === undefined ? work : within(Math.min(limitMs, 2 ** 31 - 1), work)
+  void ended.then(resume, resume)
+  return watchRequest({}, work)
+}
+
+/** Rejects when the attempt is abandoned, so that a `finally` around work that hangs still runs. */
+export async function unlessAbandoned<T>(work: Promise<T>): Promise<T> {
+  const signal = currentWatchdog()?.abandoned
+  if (!signal) return work
+  const { promise, reject } = Promise.withResolvers<never>()
+  const onAbort = () => reject(signal.reason)
+  if (signal.aborted) onAbort()
+  signal.addEventListener('abort', onAbort, { once: true })
+  return Promise.race([work, promise]).finally(() => signal.removeEventListener('abort', onAbort))
+}

@@ -1,0 +1,116 @@
+/** The progress watchdog ends an attempt that is stuck, and leaves one alone that works or waits its turn. */
+import { Context } from '@temporalio/activity'
+import { afterEach, describe, expect, test, vi } from 'vitest'
+import { type RunningContext, withProgress } from '../../activities/context.ts'
+import { withWatchdog } from '../../activities/watchdog.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { createTurns } from '../../src/pipeline/turns.ts'
+import { startDaemon } from '../../src/process/daemon.ts'
+import { groupAlive } from '../../src/process/group.ts'
+import { createUsageProbe } from '../../src/process/usage.ts'
+import { until } from '../../src/process/wait.ts'
+import { allowSilence, noteProgress } from '../../src/process/watchdog.ts'
+import { createMemoryStore } from '../../src/storage/memory.ts'
+import { createRetryingStore } from '../../src/storage/retrying.ts'
+import { inActivity } from '../support/activity.ts'
+
+const MINUTE = 60_000
+const never = () => new Promise<never>(() => {})
+const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
+
+/** Resolves with the result or the error. */
+const attempt = (body: (context: RunningContext) => Promise<unknown>, timeout = '15m') =>
+  inActivity(() => withWatchdog(Context.current(), { source: 'shop', timeout }, () => withProgress(body))).catch((error: unknown) => error)
+
+describe('with a simulated clock', () => {
+  afterEach(() => vi.useRealTimers())
+
+  async function afterAnHour(body: (context: RunningContext) => Promise<unknown>): Promise<unknown> {
+    vi.useFakeTimers()
+    const outcome = attempt(body)
+    await vi.advanceTimersByTimeAsync(60 * MINUTE)
+    return Promise.race([outcome, 'still running'])
+  }
+
+  test('aborts the signal and fails without a retry, even if the driver ignores the signal', async () => {
+    let seen: RunningContext | undefined
+    const outcome = await afterAnHour((context) => {
+      seen = context
+      return never()
+    })
+    expect(outcome).toMatchObject({ code: 'STALLED', retryable: false, object: 'shop' })
+    expect(seen?.signal.aborted).toBe(true)
+  })
+
+  test('does not count reports that repeat on a timer', async () => {
+    const outcome = await afterAnHour(({ onProgress }) => {
+      setInterval(() => onProgress({ phase: 'fetch', bytes: 7 }), MINUTE)
+      setInterval(() => onProgress({ phase: 'save' }), MINUTE)
+      return never()
+    })
+    expect(outcome).toMatchObject({ code: 'STALLED' })
+  })
+
+  test('counts reports whose amount changes', async () => {
+    let bytes = 0
+    const outcome = await afterAnHour(({ onProgress }) => {
+      setInterval(() => onProgress({ phase: 'fetch', bytes: ++bytes }), 14 * MINUTE)
+      return never()
+    })
+    expect(outcome).toBe('still running')
+  })
+
+  test('does not count the requests of a poll', async () => {
+    const poll = () => until(() => void setInterval(noteProgress, MINUTE), { timeoutMs: 600 * MINUTE, everyMs: 600 * MINUTE, what: 'it' })
+    expect(await afterAnHour(poll)).toMatchObject({ code: 'STALLED' })
+  })
+
+  test('names the request that a repository does not answer', async () => {
+    const store = createRetryingStore({ ...createMemoryStore(), head: never })
+    expect(await afterAnHour(() => store.head('a/key'))).toMatchObject({ message: expect.stringContaining('repository to check a/key') })
+  })
+
+  test('does not count waiting for a slot, and frees the slot of a stalled attempt', async () => {
+    vi.useFakeTimers()
+    const turns = createTurns(1)
+    void turns.run(() => pause(30 * MINUTE))
+    const outcomes = Promise.all([attempt(() => turns.run(never)), attempt(() => turns.run(async () => 'done'))])
+    await vi.advanceTimersByTimeAsync(60 * MINUTE)
+    expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([{ code: 'STALLED' }, 'done'])
+  })
+
+  test('allows silence only up to its limit', async () => {
+    expect(await afterAnHour(() => allowSilence(never(), 50 * MINUTE))).toBe('still running')
+    expect(await afterAnHour(() => allowSilence(never(), 30 * MINUTE))).toMatchObject({ code: 'STALLED' })
+  })
+
+  test.each([
+    [40, 'STALLED'],
+    [5, 'PROCESS_TIMEOUT'],
+  ])('a step that fails after its own time limit of %i minutes ends with %s', async (minutes, code) => {
+    const late = () => pause(minutes * MINUTE).then(() => Promise.reject(new HoldfastError('PROCESS_TIMEOUT', 'too late')))
+    expect(await afterAnHour(() => allowSilence(late()))).toMatchObject({ code })
+  })
+})
+
+test('kills a program that was started without the abort signal', async () => {
+  let pid = 0
+  const outcome = await attempt(async () => {
+    const daemon = await startDaemon({ program: 'sleep', args: ['600'] }, { logFile: '/dev/null' })
+    pid = daemon.pid
+    return never()
+  }, '1s')
+  expect(outcome).toMatchObject({ code: 'STALLED', message: expect.stringContaining('waiting for: sleep') })
+  expect(groupAlive(pid)).toBe(false)
+})
+
+test('sees the work of a silent program in its child process', async () => {
+  const daemon = await startDaemon({ program: 'sh', args: ['-c', 'cat /dev/zero >/dev/null; true'] }, { logFile: '/dev/null' })
+  try {
+    const isBusy = createUsageProbe(true)
+    // The start of the shell is work too, so one true answer proves nothing.
+    for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, what: 'the work to be seen' })
+  } finally {
+    await daemon.stop()
+  }
+})
