@@ -65,7 +65,7 @@ function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boo
   const watchdog = currentWatchdog()
   if (!watchdog) return
   const counts = progressWatchdog() !== undefined
-  const isBusy = createUsageProbe(isServer || command.program === process.execPath)
+  const isBusy = createUsageProbe(isServer ? 'server' : command.program === process.execPath ? 'helper' : 'tool')
   const unwatch = watchdog.watch({
     label: basename(command.program),
     isWorking: () => counts && isBusy(pid),

@@ -7,6 +7,12 @@ interface Usage {
   writtenBytes: number
 }
 
+/**
+ * Decides what counts as work. For a `tool`, a single written byte does. A `server` writes a little even when it is idle.
+ * A `helper` is one of Holdfast's own Node programs: it polls while it waits, so its CPU time does not count either.
+ */
+export type ProgramKind = 'tool' | 'server' | 'helper'
+
 /** USER_HZ is 100 on every architecture that Node supports. */
 const MS_PER_TICK = 10
 /** Rates that an idle program with timers stays below. */
@@ -15,10 +21,8 @@ const BUSY = { cpuShare: 0.03, bytesPerSecond: 64 * 1024 }
 /**
  * Returns a probe that is true if the process tree used CPU or did I/O since the previous call. It is always true on systems
  * without /proc, where a stalled program cannot be told from a busy one.
- *
- * @param writesWhenIdle - True for servers and Node programs. For all others, a single written byte counts as work.
  */
-export function createUsageProbe(writesWhenIdle: boolean): (pid: number) => Promise<boolean> {
+export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<boolean> {
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
   return async (pid) => {
     if (process.platform !== 'linux') return true
@@ -29,9 +33,10 @@ export function createUsageProbe(writesWhenIdle: boolean): (pid: number) => Prom
       [...usages].reduce((sum, [member, usage]) => sum + usage[field] - (previous.usages.get(member)?.[field] ?? 0), 0)
     const [cpuMs, read, written] = [growth('cpuMs'), growth('readBytes'), growth('writtenBytes')]
     previous = { at, usages }
-    if (!writesWhenIdle && written > 0) return true
+    if (kind === 'tool' && written > 0) return true
     // One tick can be rounding.
-    return cpuMs > MS_PER_TICK + BUSY.cpuShare * elapsedMs || read + written > (BUSY.bytesPerSecond * elapsedMs) / 1000
+    if (kind !== 'helper' && cpuMs > MS_PER_TICK + BUSY.cpuShare * elapsedMs) return true
+    return read + written > (BUSY.bytesPerSecond * elapsedMs) / 1000
   }
 }
 

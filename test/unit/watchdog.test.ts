@@ -107,7 +107,7 @@ test('kills a program that was started without the abort signal', async () => {
 test('sees the work of a silent program in its child process', async () => {
   const daemon = await startDaemon({ program: 'sh', args: ['-c', 'cat /dev/zero >/dev/null; true'] }, { logFile: '/dev/null' })
   try {
-    const isBusy = createUsageProbe(true)
+    const isBusy = createUsageProbe('server')
     // The start of the shell is work too, so one true answer proves nothing.
     for (let seen = 0; seen < 4; seen += 1) await until(() => isBusy(daemon.pid), { timeoutMs: 30_000, what: 'the work to be seen' })
   } finally {

@@ -114,7 +114,7 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
 
 /** WAL replay and checkpoints report nothing, but use CPU and I/O. The server is not a child of the worker, so it is found by its pid file. */
 function watchInstance(dataDir: string): void {
-  const isBusy = createUsageProbe(true)
+  const isBusy = createUsageProbe('server')
   const isWorking = async () => {
     const running = await runningInstance(dataDir)
     return running !== undefined && isBusy(running.pid)
