@@ -1,5 +1,5 @@
 /** A real worker ends backups whose source or repository stops answering, and leaves slow but healthy steps alone. */
-import { afterAll, afterEach, beforeAll, expect, test } from 'vitest'
+import { afterAll, afterEach, beforeAll, expect, test, vi } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
@@ -44,6 +44,9 @@ beforeAll(async () => {
   toRedis = await startStallingProxy({ host: '127.0.0.1', port: redis.port })
   s3 = await startS3({ tls: false })
   await s3.createBucket('far')
+  // This process creates the repository, and the worker uses it.
+  const keys = { KEY: s3.accessKeyId, SECRET: s3.secretAccessKey }
+  for (const [name, value] of Object.entries(keys)) vi.stubEnv(name, value)
   toS3 = await startStallingProxy({ host: '127.0.0.1', port: s3.port })
   const far = {
     type: 's3',
@@ -58,11 +61,7 @@ beforeAll(async () => {
       shop: sample('postgres-logical', { connection }),
       slow: sample('postgres-logical', { connection: cluster.connection('slow') }),
       cache: sample('redis', { url: `redis://127.0.0.1:${toRedis.port}` }),
-      remote: sample(
-        'postgres-logical',
-        { connection: cluster.connection('shop'), repository: 'far' },
-        { KEY: s3.accessKeyId, SECRET: s3.secretAccessKey },
-      ),
+      remote: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far' }, keys),
     },
     { repositories: { far } },
   )
