@@ -35,6 +35,11 @@ export const ERRORS = {
   NOT_FOUND: entry(false, EXIT.notFound, 'use a name from holdfast.yaml, or a recovery point from: holdfast list'),
   TOOL_MISSING: entry(false, EXIT.failed, 'install the named program on the worker'),
   PROCESS_FAILED: entry(true, EXIT.failed, 'read what the program printed: it is in the message'),
+  PROCESS_HIDDEN: entry(
+    false,
+    EXIT.refused,
+    'run the worker as the user of that process, or as root with the capability SYS_PTRACE (Docker: --cap-add SYS_PTRACE)',
+  ),
   PROCESS_TIMEOUT: entry(true, EXIT.failed, 'find out what the program waited for, then start the run again'),
   STALLED: entry(
     false,

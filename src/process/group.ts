@@ -3,22 +3,29 @@ import { readdirSync, readFileSync } from 'node:fs'
 
 /** Whether a member of the process group runs. Ended ones that nobody collects, as in a container without init, do not count. */
 export function groupAlive(group: number): boolean {
+  if (!groupExists(group)) return false
+  if (process.platform !== 'linux') return true
+  const states = readdirSync('/proc').flatMap((entry) => (/^\d+$/.test(entry) ? (memberState(entry, group) ?? []) : []))
+  // If no member is visible, the members have either just ended or /proc hides them.
+  return states.length === 0 ? groupExists(group) : states.some((state) => state !== 'Z' && state !== 'X')
+}
+
+function groupExists(group: number): boolean {
   try {
-    process.kill(-group, 0)
+    return process.kill(-group, 0)
   } catch (error) {
     return (error as NodeJS.ErrnoException).code !== 'ESRCH'
   }
-  if (process.platform !== 'linux') return true
-  return readdirSync('/proc').some((entry) => /^\d+$/.test(entry) && isMember(entry, group))
 }
 
-function isMember(pid: string, group: number): boolean {
+/** Returns the state letter of the process, or undefined if it is in another group or cannot be read. */
+function memberState(pid: string, group: number): string | undefined {
   try {
     // The name, in brackets, may itself hold spaces and brackets.
     const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
     const [state, , processGroup] = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
-    return Number(processGroup) === group && state !== 'Z' && state !== 'X'
+    return Number(processGroup) === group ? state : undefined
   } catch {
-    return false
+    return undefined
   }
 }

@@ -1,5 +1,10 @@
 /** Processes by the folder that they work in: what still runs on a data directory, whatever its pid file says. */
-import { readdir, readFile, readlink, realpath } from 'node:fs/promises'
+import { readFile, readlink, realpath, stat } from 'node:fs/promises'
+import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError } from '../core/errors.ts'
+import { ifMissing } from '../storage/missing.ts'
+import { DENIED, listPids, readAsOwners, readOwner, readProc, readStatus } from './proc.ts'
 import { until } from './wait.ts'
 
 export interface FolderProcess {
@@ -8,21 +13,94 @@ export interface FolderProcess {
   name: string
 }
 
-/** Live processes whose working directory is `folder` or inside it. Zombies are not live: they hold nothing. */
+/** A process is unreadable for a moment while it changes its user or exits, so a scan with a hidden process is repeated. */
+const SCANS = 10
+const SCAN_PAUSE_MS = 200
+
+/**
+ * Lists the live processes whose working directory is `folder` or inside it. Zombies are not live: they hold nothing.
+ *
+ * @throws PROCESS_HIDDEN if a process may be a server of this folder, and the worker is not allowed to inspect it.
+ */
 export async function processesIn(folder: string): Promise<FolderProcess[]> {
-  const root = await realpath(folder).catch(() => folder)
+  const root = await realpath(folder).catch(ifMissing(folder))
+  for (let scan = 1; ; scan++) {
+    const { directories, denied, uids } = await readWorkingDirectories()
+    const hidden = await findHiddenServer(root, denied, uids)
+    if (hidden === undefined) return selectInside(root, directories)
+    if (scan === SCANS)
+      throw new HoldfastError(
+        'PROCESS_HIDDEN',
+        `Cannot tell whether a server uses ${folder}: the worker may not inspect process ${hidden}`,
+        {
+          object: folder,
+        },
+      )
+    await delay(SCAN_PAUSE_MS)
+  }
+}
+
+/** `denied` lists the processes that stayed unreadable. `uids` lists the users whose ordinary processes were readable. */
+async function readWorkingDirectories(): Promise<{ directories: Map<number, string>; denied: number[]; uids: number[] }> {
+  const directories = new Map<number, string>()
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const cwd = await readProc(readlink(`/proc/${pid}/cwd`))
+    if (cwd === DENIED) denied.push(pid)
+    else if (cwd !== undefined) directories.set(pid, cwd)
+  }
+  const argsOf = (pids: number[]) => [...pids.map((pid) => `/proc/${pid}/cwd`), '-maxdepth', '0', '-printf', '%h %l\\0']
+  const { records, uids } = await readAsOwners(denied, 'find', argsOf)
+  for (const record of records) {
+    const [, pid, cwd] = /^\/proc\/(\d+) (.+)$/s.exec(record) ?? []
+    if (cwd !== undefined) directories.set(Number(pid), cwd)
+  }
+  return { directories, denied: denied.filter((pid) => !directories.has(pid)), uids: [...uids, process.getuid?.() ?? 0] }
+}
+
+async function selectInside(root: string, directories: Map<number, string>): Promise<FolderProcess[]> {
   const found: FolderProcess[] = []
-  for (const entry of await readdir('/proc')) {
-    if (!/^\d+$/.test(entry)) continue
-    const cwd = await readlink(`/proc/${entry}/cwd`).catch(() => undefined)
+  for (const [pid, link] of directories) {
     // A removed folder reads as `/path (deleted)`.
-    const place = cwd?.replace(/ \(deleted\)$/, '')
-    if (place === undefined || (place !== root && !place.startsWith(`${root}/`))) continue
-    const stat = await readFile(`/proc/${entry}/stat`, 'utf8').catch(() => undefined)
-    const parts = stat === undefined ? undefined : /\((.*)\) (\S)/s.exec(stat)
-    if (parts && parts[2] !== 'Z' && parts[2] !== 'X') found.push({ pid: Number(entry), cwd: place, name: parts[1] ?? '' })
+    const cwd = link.replace(/ \(deleted\)$/, '')
+    if (cwd !== root && !cwd.startsWith(`${root}/`)) continue
+    const status = await readStatus(pid)
+    if (status) found.push({ pid, cwd, name: status === DENIED ? 'unknown' : status.name })
   }
   return found
+}
+
+/**
+ * Returns an unreadable process that may be a server of the folder. Every machine has unreadable processes, such as sshd, so only
+ * those of the folder's owner count. All of them count if the worker cannot act as that user. Otherwise a process counts if its
+ * command line or PostgreSQL's pid file connects it with the folder.
+ */
+async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
+  const folder = await stat(root).catch(ifMissing(undefined))
+  if (!folder) return undefined
+  // If the pid file is unreadable, the folder belongs to another user, and the rule for owners applies.
+  const postmaster = Number.parseInt(await readFile(join(root, 'postmaster.pid'), 'utf8').catch(() => ''), 10)
+  if (postmaster > 0 && (await isUnlisted(postmaster))) return postmaster
+  for (const pid of denied) {
+    if ((await readOwner(pid))?.uid !== folder.uid || !(await readStatus(pid))) continue
+    if (pid === postmaster || !readableUids.includes(folder.uid) || (await hasArgumentIn(root, pid))) return pid
+  }
+  return undefined
+}
+
+/** True if the process exists although /proc omits it, as with the mount option `hidepid=invisible`. */
+async function isUnlisted(pid: number): Promise<boolean> {
+  if (await readOwner(pid)) return false
+  try {
+    return process.kill(pid, 0)
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EPERM'
+  }
+}
+
+async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
+  const line = await readProc(readFile(`/proc/${pid}/cmdline`, 'utf8'))
+  return typeof line === 'string' && ['\0', '/', ' '].some((end) => line.includes(`${root}${end}`))
 }
 
 /** Sends the signal; a process that has gone meanwhile is no error. */

@@ -1,5 +1,6 @@
 /** Processes by a mark in their environment, which all that they start inherit: found also when who started them is gone. */
-import { readdir, readFile } from 'node:fs/promises'
+import { readFile } from 'node:fs/promises'
+import { DENIED, listPids, readAsOwners, readProc } from './proc.ts'
 import { until } from './wait.ts'
 
 /** Given to a command as its environment. */
@@ -34,10 +35,12 @@ async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void>
 async function markedPids(mark: string): Promise<number[]> {
   const wanted = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
-  for (const entry of await readdir('/proc')) {
-    if (!/^\d+$/.test(entry)) continue
-    const environment = await readFile(`/proc/${entry}/environ`, 'utf8').catch(() => '')
-    if (environment.split('\0').includes(wanted)) found.push(Number(entry))
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const environment = await readProc(readFile(`/proc/${pid}/environ`, 'utf8'))
+    if (environment === DENIED) denied.push(pid)
+    else if (environment?.split('\0').includes(wanted)) found.push(pid)
   }
-  return found
+  const { records } = await readAsOwners(denied, 'grep', (pids) => ['-lZzxF', '--', wanted, ...pids.map((pid) => `/proc/${pid}/environ`)])
+  return [...found, ...records.map((path) => Number(path.split('/')[2]))]
 }

@@ -9,6 +9,9 @@ export const FAR = { noRoot: 40, notThere: 44, unlike: 45, conflict: 46 } as con
 const UPLOADS = '.uploads'
 const BEGIN = `set -eu; umask 027; cd -- "$1" || exit ${FAR.noRoot}`
 
+/** Fails if a test of the path was false only because a folder above it may not be entered. */
+const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`
+
 /** Digested where it arrived: a connection that broke looks like the end of the bytes. */
 const ARRIVED = (file: string, digest: string) => `cat > ${file}
 echo ${digest}"  "${file} | sha256sum -c --status - || exit ${FAR.unlike}`
@@ -42,23 +45,23 @@ echo "$placed"`
 
 /** root key → size and time */
 export const HEAD = `${BEGIN}
-[ -f "./$2" ] || exit ${FAR.notThere}
+[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${FAR.notThere}; }
 stat -c '%s %.Y' -- "./$2"`
 
 /** root key first-byte → one byte, then the bytes: what is not there is told before any of them. */
 export const GET = `${BEGIN}
-[ -f "./$2" ] || exit ${FAR.notThere}
+[ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${FAR.notThere}; }
 printf +
 tail -c "+$3" -- "./$2"`
 
 /** root folder → path, size and time of each file below it */
 export const LIST = `${BEGIN}
-[ -d "./$2" ] || exit 0
+[ -d "./$2" ] || { ${FAIL_IF_DENIED}; exit 0; }
 find "./$2" -ignore_readdir_race -path ./${UPLOADS} -prune -o -type f -printf '%p\\t%s\\t%T@\\n'`
 
 /** root key → deleted|absent */
 export const DELETE = `${BEGIN}
-[ -f "./$2" ] || { echo absent; exit 0; }
+[ -f "./$2" ] || { ${FAIL_IF_DENIED}; echo absent; exit 0; }
 rm -f -- "./$2"
 case $2 in */*) rmdir -p --ignore-fail-on-non-empty -- "\${2%/*}" || : ;; esac
 echo deleted`

@@ -8,6 +8,7 @@ import { orCancelled } from '../common/cancelled.ts'
 import { makeOwnFolder, removeOwnFolder } from '../common/own-folder.ts'
 import type { ArtifactSource, DriverContext, Restored } from '../driver.ts'
 import { stopProcessesIn } from '../../process/in-folder.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import type { Caller, Told } from './call.ts'
 
 export async function restoreScratch(
@@ -72,7 +73,7 @@ function dataOf(manifest: Manifest): Artifact {
 
 /** The source's own first, which knows what stands outside of the folder; where that fails the folder stays, for a next try. */
 export async function destroy(caller: Caller, dir: string): Promise<void> {
-  if (!(await stat(dir).catch(() => undefined))) return
+  if (!(await stat(dir).catch(ifMissing(undefined)))) return
   await caller.call('destroy', { target: 'scratch', dir }, {})
   await stopProcessesIn(dir)
   await removeOwnFolder(dir)

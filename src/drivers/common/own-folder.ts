@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { userToBecome } from '../../process/user.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { unlinkShortPath } from './short-path.ts'
 
 const MARK = '.holdfast-scratch'
@@ -29,7 +30,7 @@ export async function removeOwnFolder(dir: string): Promise<void> {
 
 /** Throws SOURCE_UNFIT unless it is absent, empty or marked. */
 export async function requireOwnFolder(dir: string): Promise<void> {
-  const found = await lstat(dir).catch(() => undefined)
+  const found = await lstat(dir).catch(ifMissing(undefined))
   if (!found) return
   const entries = found.isDirectory() ? await readdir(dir) : undefined
   if (!entries || (entries.length > 0 && !entries.includes(MARK)))

@@ -5,6 +5,7 @@ import { messageOf } from '../../core/errors.ts'
 import type { Assertion } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { UserAssertion } from '../driver.ts'
+import { ifMissing } from '../../storage/missing.ts'
 
 const LONGEST_MS = 300_000
 
@@ -27,10 +28,7 @@ async function isThere(name: string, tree: string, path: string, wanted: boolean
   const expected = said(wanted)
   const full = resolve(tree, path.replace(/^\/+/, ''))
   if (full !== tree && !full.startsWith(tree + sep)) return { name, ok: false, expected, actual: `${path} is outside the restored folder` }
-  const there = await lstat(full).then(
-    () => true,
-    () => false,
-  )
+  const there = await lstat(full).then(() => true, ifMissing(false))
   return { name, ok: there === wanted, expected, actual: said(there) }
 }
 

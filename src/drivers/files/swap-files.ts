@@ -5,6 +5,7 @@
 import { constants } from 'node:fs'
 import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, symlink } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import type { Change } from './difference.ts'
 import type { Entry } from './entries.ts'
 import { type BytePath, parentOf, pathBelow, shown } from './names.ts'
@@ -56,7 +57,7 @@ export async function swapFiles(changes: AsyncIterable<Change>, swap: FileSwap):
 
 async function put(swap: FileSwap, wanted: Entry, there: Entry | undefined): Promise<void> {
   const [from, to] = [pathBelow(swap.tree, wanted.path), pathBelow(swap.root, wanted.path)]
-  const isThere = await lstat(from).catch(() => undefined)
+  const isThere = await lstat(from).catch(ifMissing(undefined))
   // Another part of the tree has brought it already, or an earlier try has.
   if (!isThere) return
   if (wanted.type === 'folder' && there?.type === 'folder') return dress(to, wanted)

@@ -7,6 +7,7 @@ import { shellWord } from '../../core/shell.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { syncFileSystem } from '../common/sync-file-system.ts'
 import type { DriverContext, Filling, RestoreChoice, Swapped } from '../driver.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { madeAgain } from './aside.ts'
 import { requireFolder } from './confirm.ts'
 import { changesOf, type Comparing, isWhole } from './difference.ts'
@@ -111,8 +112,8 @@ async function comparingOf({ root, selection, recorded }: Goal, dir: string, { p
 
 /** Between the two renames nothing stands under the name: a kernel's exchange of two names is not to be had from here. */
 async function renameWhole({ root }: Place, dir: string, { kept, confirmed }: Swapping, run: string): Promise<void> {
-  if (!(await lstat(treeIn(dir)).catch(() => undefined))) return
-  const old = await stat(root, { bigint: true }).catch(() => undefined)
+  if (!(await lstat(treeIn(dir)).catch(ifMissing(undefined)))) return
+  const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (old && !isConfirmed(old, confirmed))
     throw new HoldfastError('SOURCE_UNFIT', `${root} is no longer the folder that was confirmed: another one has taken its place`, {
       object: root,

@@ -7,6 +7,7 @@ import { basename, dirname, join, resolve } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { stamp } from '../../core/ids.ts'
 import { syncFolder, writeDurably, writeSynced } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { ownName } from './selection.ts'
 
 export interface Place {
@@ -65,7 +66,7 @@ export async function keptName({ root, inside }: Place, at = new Date()): Promis
   const name = inside ? join(root, ownName('pre_restore', when)) : `${root}_pre_restore_${when}`
   for (let number = 1; ; number += 1) {
     const free = number === 1 ? name : `${name}_${number}`
-    if (!(await lstat(free).catch(() => undefined))) return free
+    if (!(await lstat(free).catch(ifMissing(undefined)))) return free
   }
 }
 
@@ -96,9 +97,9 @@ export async function makeNote(kept: string, run: string): Promise<void> {
 /** What a restore replaced that has happened already: the very folder that was confirmed, or what bears the note of this run. */
 export async function keptBy(place: Place, run: string, confirm: string): Promise<string | undefined> {
   for (const folder of await keptFolders(place)) {
-    const found = await stat(folder, { bigint: true }).catch(() => undefined)
+    const found = await stat(folder, { bigint: true }).catch(ifMissing(undefined))
     if (found && isConfirmed(found, confirm)) return folder
-    if ((await readFile(join(folder, NOTE), 'utf8').catch(() => undefined)) === run) return folder
+    if ((await readFile(join(folder, NOTE), 'utf8').catch(ifMissing(undefined))) === run) return folder
   }
   return undefined
 }
@@ -107,7 +108,7 @@ export const isConfirmed = ({ dev, ino }: BigIntStats, confirm: string): boolean
 
 /** Nothing was replaced: there is the note only. */
 export async function isNothing(kept: string): Promise<boolean> {
-  const names = await readdir(kept).catch(() => [] as string[])
+  const names = await readdir(kept).catch(ifMissing<string[]>([]))
   return names.every((name) => name === NOTE)
 }
 
@@ -126,13 +127,13 @@ export async function writeToken(aside: string): Promise<string> {
   return token
 }
 
-export const readToken = (aside: string): Promise<string | undefined> => readFile(join(aside, TOKEN), 'utf8').catch(() => undefined)
+export const readToken = (aside: string): Promise<string | undefined> => readFile(join(aside, TOKEN), 'utf8').catch(ifMissing(undefined))
 
 export async function writeSwapping(aside: string, swapping: Swapping): Promise<void> {
   await writeDurably(join(aside, SWAPPING), JSON.stringify(swapping))
 }
 
 export async function readSwapping(aside: string): Promise<Swapping | undefined> {
-  const text = await readFile(join(aside, SWAPPING), 'utf8').catch(() => undefined)
+  const text = await readFile(join(aside, SWAPPING), 'utf8').catch(ifMissing(undefined))
   return text === undefined ? undefined : (JSON.parse(text) as Swapping)
 }

@@ -15,6 +15,7 @@ import { giveTo, makeFolder, postgresUser } from './folder.ts'
 import { preloadOf } from './preload.ts'
 import { majorOf, versionOfFiles } from './programs.ts'
 import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../../process/in-folder.ts'
+import { ifMissing } from '../../storage/missing.ts'
 
 export { makeFolder, makeScratchFolder, postgresUser } from './folder.ts'
 
@@ -130,12 +131,9 @@ export async function stopInstance(options: { dataDir: string; graceMs?: number 
 /** Ends everything that works in the scratch folder and removes it, with the shared memory. May be called twice and on halves. */
 export async function destroyInstance(dir: string): Promise<void> {
   await requireOwnFolder(dir)
-  for (const entry of await readdir(dir).catch(() => [] as string[])) {
+  for (const entry of await readdir(dir).catch(ifMissing<string[]>([]))) {
     const dataDir = join(dir, entry)
-    const present = await access(join(dataDir, 'PG_VERSION')).then(
-      () => true,
-      () => false,
-    )
+    const present = await access(join(dataDir, 'PG_VERSION')).then(() => true, ifMissing(false))
     if (present) await stopPostmaster(dataDir, 20_000)
   }
   await stopProcessesIn(dir)
@@ -191,7 +189,7 @@ async function clearDead(dataDir: string, socket: string): Promise<void> {
 }
 
 async function pidFile(dataDir: string): Promise<string[] | undefined> {
-  const text = await readFile(join(dataDir, 'postmaster.pid'), 'utf8').catch(() => undefined)
+  const text = await readFile(join(dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(undefined))
   return text?.split('\n')
 }
 

@@ -7,6 +7,7 @@ import { markOf, stopMarked } from '../../process/marked.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { ask, filled, leaderOf, metricsOf } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { configIn, dataIn, nodeIn } from './places.ts'
@@ -26,7 +27,7 @@ const aloneAt = (config: RaftClusterConfig, dir: string, addr: string): Alone =>
 
 /** The node that runs in the folder, or undefined where none answers. */
 export async function runningIn(config: RaftClusterConfig, dir: string, signal?: AbortSignal): Promise<Alone | undefined> {
-  const addr = await readFile(join(dir, NOTE), 'utf8').catch(() => undefined)
+  const addr = await readFile(join(dir, NOTE), 'utf8').catch(ifMissing(undefined))
   if (addr === undefined) return undefined
   const alone = aloneAt(config, dir, addr)
   const [node] = Object.entries(alone.nodes).map(([name, one]) => ({ ...one, name, addr }))
@@ -62,7 +63,7 @@ export async function startNode(config: RaftClusterConfig, dir: string, signal: 
     })
   const running = await runningIn(config, dir, signal)
   if (running) return running
-  const addr = (await readFile(join(dir, NOTE), 'utf8').catch(() => undefined)) ?? `127.0.0.1:${await freePort()}`
+  const addr = (await readFile(join(dir, NOTE), 'utf8').catch(ifMissing(undefined))) ?? `127.0.0.1:${await freePort()}`
   await writeFile(join(dir, NOTE), addr)
   const [host = '', port = ''] = addr.split(':')
   const node = nodeIn(dir)
@@ -85,11 +86,7 @@ export async function startNode(config: RaftClusterConfig, dir: string, signal: 
   return alone
 }
 
-const hasEnded = (dir: string): Promise<boolean> =>
-  readFile(join(dir, ENDED)).then(
-    () => true,
-    () => false,
-  )
+const hasEnded = (dir: string): Promise<boolean> => readFile(join(dir, ENDED)).then(() => true, ifMissing(false))
 
 async function notStarted(dir: string): Promise<HoldfastError> {
   const log = await readFile(join(dir, LOG), 'utf8').catch(() => '')

@@ -2,6 +2,8 @@
 import { readdir, readFile, readlink, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
+import { DENIED, listPids, readProc } from '../../process/proc.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { statOf } from './places.ts'
 
 export interface Holder {
@@ -17,11 +19,9 @@ export async function holdersOf(path: string): Promise<Holder[]> {
   const place = await realpath(lock)
   const locking = await lockingPids(inode)
   const found: Holder[] = []
-  for (const entry of await readdir('/proc')) {
-    const pid = Number(entry)
-    if (!Number.isInteger(pid)) continue
-    const name = await nameOf(pid)
-    if (name !== undefined && (await hasLocked(pid, place, locking))) found.push({ pid, name })
+  // The list of locks also names processes that /proc hides.
+  for (const pid of new Set([...(await listPids()), ...locking])) {
+    if (await hasLocked(pid, place, locking)) found.push({ pid, name: await nameOf(pid) })
   }
   return found
 }
@@ -36,7 +36,7 @@ export async function requireClosed(path: string, next: string): Promise<void> {
 
 /** `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF` */
 async function lockingPids(inode: number): Promise<Set<number>> {
-  const lines = (await readFile('/proc/locks', 'utf8').catch(() => '')).split('\n').map((line) => line.trim().split(/\s+/))
+  const lines = (await readFile('/proc/locks', 'utf8').catch(ifMissing(''))).split('\n').map((line) => line.trim().split(/\s+/))
   return new Set(
     lines.filter((words) => words.find((word) => /:\w+:\d+$/.test(word))?.endsWith(`:${inode}`)).map((words) => Number(words.at(-4))),
   )
@@ -44,13 +44,17 @@ async function lockingPids(inode: number): Promise<Set<number>> {
 
 /** A lock on a file of the same number may be on another disk: what the process has open tells, where that may be read. */
 async function hasLocked(pid: number, place: string, locking: Set<number>): Promise<boolean> {
-  const handles = await readdir(`/proc/${pid}/fd`).catch(() => undefined)
-  if (!handles) return locking.has(pid)
-  for (const handle of handles) if ((await readlink(`/proc/${pid}/fd/${handle}`).catch(() => '')) === place) return true
+  const handles = await readProc(readdir(`/proc/${pid}/fd`))
+  if (!Array.isArray(handles)) return locking.has(pid)
+  for (const handle of handles) {
+    const target = await readProc(readlink(`/proc/${pid}/fd/${handle}`))
+    if (target === DENIED) return locking.has(pid)
+    if (target === place) return true
+  }
   return false
 }
 
-async function nameOf(pid: number): Promise<string | undefined> {
-  const name = await readFile(`/proc/${pid}/comm`, 'utf8').catch(() => undefined)
-  return name?.trim()
+async function nameOf(pid: number): Promise<string> {
+  const name = await readProc(readFile(`/proc/${pid}/comm`, 'utf8'))
+  return typeof name === 'string' ? name.trim() : 'a hidden process'
 }

@@ -3,6 +3,7 @@ import { copyFile, link, lstat, mkdir, readdir, rm, rmdir, stat, writeFile } fro
 import type { Stats } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 
 /** Folder of everything that is made for one point on the source. */
@@ -39,7 +40,7 @@ export async function makeScratch(dir: string): Promise<void> {
 
 /** Removes it; one that is not there is no error. */
 export async function removeScratch(dir: string): Promise<void> {
-  const found = await lstat(dir).catch(() => undefined)
+  const found = await lstat(dir).catch(ifMissing(undefined))
   if (!found) return
   const entries = found.isDirectory() ? await readdir(dir) : [dir]
   if (entries.length > 0 && !entries.includes(MARK))

@@ -2,6 +2,7 @@
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import type { ArchivePush } from './drain.ts'
 import { type Site, siteUser } from './site.ts'
 
@@ -33,7 +34,7 @@ export interface Inherited {
  */
 export async function settleInherited({ dir, before, timeline }: Inherited): Promise<void> {
   const walDir = join(dir, 'pg_wal')
-  const waiting = new Set(before ? await waitingIn(join(before, 'pg_wal')).catch(() => []) : [])
+  const waiting = new Set(before ? await waitingIn(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
   const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVED.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
   await mkdir(statusFolder(walDir), { recursive: true, mode: 0o700 })
   const { uid, gid } = await stat(walDir)

@@ -1,9 +1,10 @@
 /** What pg_controldata says of a data directory, also of a pinned one, whose control file has another name. */
-import { chown, copyFile, lstat, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
+import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
+import { pathExists } from '../../storage/missing.ts'
 import type { Site } from './site.ts'
 
 export interface ControlData {
@@ -25,15 +26,9 @@ export interface ControlData {
 export const controlFile = (site: { dataDir: string }): string => join(site.dataDir, 'global', 'pg_control')
 export const pinnedFile = (site: { dataDir: string }): string => `${controlFile(site)}.fenced`
 
-const present = (path: string) =>
-  lstat(path).then(
-    () => true,
-    () => false,
-  )
-
 /** True where a start is refused because the control file was moved aside. */
 export async function isPinned(site: { dataDir: string }): Promise<boolean> {
-  return !(await present(controlFile(site))) && (await present(pinnedFile(site)))
+  return !(await pathExists(controlFile(site))) && (await pathExists(pinnedFile(site)))
 }
 
 /** The lines of pg_controldata, run in the C locale. Throws INTEGRITY where one that matters is missing. */
@@ -81,8 +76,8 @@ export async function readControlData(site: Site): Promise<ControlData> {
  * programs that look nowhere else.
  */
 export async function withControlView<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
-  if (await present(controlFile(site))) return use(site.dataDir)
-  if (!(await present(pinnedFile(site)))) {
+  if (await pathExists(controlFile(site))) return use(site.dataDir)
+  if (!(await pathExists(pinnedFile(site)))) {
     throw new HoldfastError('NOT_FOUND', `${site.dataDir} has no control file of PostgreSQL`, {
       object: site.dataDir,
       next: 'correct dataDir in holdfast.yaml, or mount its disk',

@@ -6,6 +6,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { markArchived, waitingIn } from './archive-status.ts'
 import { type ControlData, readControlData, withControlView } from './control-data.ts'
 import { pidsOf, type Site, siteUser, withSite } from './site.ts'
@@ -72,7 +73,7 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
 
 /** Pushes the finished segments that the site had not archived when it was stopped; nothing that is half-filled. Gives their names. */
 export async function pushWaiting(site: Site, push: ArchivePush): Promise<string[]> {
-  const names = await waitingIn(join(site.dataDir, 'pg_wal')).catch(() => [])
+  const names = await waitingIn(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   await pushAll(site, names, push)
   return names
 }

@@ -10,6 +10,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { type Command, describe } from '../../process/command.ts'
 import { type RunOptions, type RunResult, run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { killHolders } from './lock-holders.ts'
 
 /** All that the epoch needs to know of a site. */
@@ -183,5 +184,5 @@ export async function writeBeside(site: EpochSite, name: string, text: string): 
 }
 
 export async function readBeside(site: { dataDir: string }, name: string): Promise<string | undefined> {
-  return readFile(join(epochFolder(site), name), 'utf8').catch(() => undefined)
+  return readFile(join(epochFolder(site), name), 'utf8').catch(ifMissing(undefined))
 }

@@ -7,6 +7,7 @@ import { exists, signalOf } from './kept-copy.ts'
 import { isReplaced, readNote } from './kept-note.ts'
 import { foldersOf } from './rebuild-folders.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { readPosition, type Site, withSite } from './site.ts'
 import { forkPoint, historyName, parentOf, parseLsn } from './wal-position.ts'
 
@@ -47,7 +48,7 @@ export async function findFork(old: Site, primary: Site): Promise<Fork> {
 
 /** Where a side that somebody promoted by hand left the way of the primary, which has gone on: from there on all of it is its own. */
 async function leftAt(dataDir: string, timeline: number, passed: (timeline: number) => string): Promise<string | undefined> {
-  const parent = parentOf(await readFile(join(dataDir, 'pg_wal', historyName(timeline)), 'utf8').catch(() => ''))
+  const parent = parentOf(await readFile(join(dataDir, 'pg_wal', historyName(timeline)), 'utf8').catch(ifMissing('')))
   return parent && parseLsn(passed(parent.timeline)) >= parseLsn(parent.lsn) ? parent.lsn : undefined
 }
 
@@ -98,7 +99,7 @@ export async function isApart(site: Site, primary: Site): Promise<boolean> {
 /** The control file learns of a new timeline with the first checkpoint only; the history file is there before. */
 async function lastTimeline(site: Site): Promise<number> {
   const control = await readControlData(site)
-  const names = await readdir(join(site.dataDir, 'pg_wal')).catch(() => [] as string[])
+  const names = await readdir(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   const histories = names.filter((name) => /^[0-9A-F]{8}\.history$/.test(name)).map((name) => Number.parseInt(name.slice(0, 8), 16))
   return Math.max(control.timeline, ...histories)
 }

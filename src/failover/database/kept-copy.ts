@@ -5,6 +5,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { readControlData } from './control-data.ts'
 import { requireFree } from './disk-space.ts'
 import type { Fork } from './fork.ts'
@@ -95,10 +96,10 @@ export async function copyAside(from: string, target: string, signal?: AbortSign
 
 /** `pg_wal` and the tablespaces, where they are links to other folders. */
 export async function outsideLinks(dataDir: string): Promise<string[]> {
-  const spaces = await readdir(join(dataDir, 'pg_tblspc')).catch(() => [] as string[])
+  const spaces = await readdir(join(dataDir, 'pg_tblspc')).catch(ifMissing<string[]>([]))
   const links: string[] = []
   for (const name of ['pg_wal', ...spaces.map((space) => join('pg_tblspc', space))]) {
-    if ((await lstat(join(dataDir, name)).catch(() => undefined))?.isSymbolicLink()) links.push(name)
+    if ((await lstat(join(dataDir, name)).catch(ifMissing(undefined)))?.isSymbolicLink()) links.push(name)
   }
   return links
 }

@@ -2,6 +2,7 @@
 import { access, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { readJson, writeDurably } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import type { Fork } from './fork.ts'
 import { type Folders, readMark } from './rebuild-folders.ts'
 
@@ -29,11 +30,8 @@ export async function writeNote(folders: Folders, fork: Fork = UNKNOWN, exported
  * has put a standby there that nobody started yet. Until then a note may be of an earlier failback.
  */
 export async function isReplaced(folders: Folders): Promise<boolean> {
-  const placed = await access(join(folders.data, 'standby.signal')).then(
-    () => true,
-    () => false,
-  )
+  const placed = await access(join(folders.data, 'standby.signal')).then(() => true, ifMissing(false))
   if (placed) return true
-  const content = await readdir(folders.data).catch(() => [] as string[])
+  const content = await readdir(folders.data).catch(ifMissing<string[]>([]))
   return content.length === 0 && (await readMark(folders)) !== undefined
 }

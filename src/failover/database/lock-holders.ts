@@ -1,22 +1,41 @@
 /** Who holds a file's lock, asked of the kernel (so that no pid was used again), and ending them with their children. */
 import { readdir, readFile, stat } from 'node:fs/promises'
+import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../../process/proc.ts'
 import { until } from '../../process/wait.ts'
-
-const numbers = async (path: string) => (await readdir(path).catch(() => [])).filter((entry) => /^\d+$/.test(entry)).map(Number)
 
 /** Processes that hold a flock on the file; not those that wait for it. */
 export async function holdersOf(path: string): Promise<number[]> {
   const { dev, ino } = await stat(path)
   const holders: number[] = []
-  for (const pid of await numbers('/proc')) {
-    for (const fd of await numbers(`/proc/${pid}/fd`)) {
-      const found = await stat(`/proc/${pid}/fd/${fd}`).catch(() => undefined)
-      if (found?.ino !== ino || found.dev !== dev) continue
-      const info = await readFile(`/proc/${pid}/fdinfo/${fd}`, 'utf8').catch(() => '')
-      if (/^lock:.*FLOCK/m.test(info)) holders.push(pid)
-    }
+  const denied: number[] = []
+  for (const pid of await listPids()) {
+    const isHolder = await holdsLock(pid, { dev, ino })
+    if (isHolder === DENIED) denied.push(pid)
+    else if (isHolder) holders.push(pid)
   }
-  return [...new Set(holders)]
+  const { records } = await readAsOwners(denied, 'sh', (pids) => ['-c', PRINT_HOLDERS, 'sh', path, ...pids.map(String)])
+  return [...new Set([...holders, ...records.map(Number)])]
+}
+
+/** The check of `holdsLock` as a shell script. Arguments: the file, then the pids. */
+const PRINT_HOLDERS = `file=$1; shift
+for pid; do for fd in /proc/$pid/fd/*; do
+  [ "$fd" -ef "$file" ] && grep -q '^lock:.*FLOCK' "/proc/$pid/fdinfo/\${fd##*/}" && printf '%s\\0' "$pid"
+done; done`
+
+async function holdsLock(pid: number, file: { dev: number; ino: number }): Promise<boolean | typeof DENIED> {
+  const descriptors = await readProc(readdir(`/proc/${pid}/fd`))
+  if (descriptors === DENIED) return DENIED
+  for (const fd of descriptors ?? []) {
+    // A descriptor on another file system can fail in other ways, such as ESTALE. It is not the lock file then.
+    const found = await readProc(stat(`/proc/${pid}/fd/${fd}`)).catch(() => undefined)
+    if (found === DENIED) return DENIED
+    if (found?.ino !== file.ino || found.dev !== file.dev) continue
+    const info = await readProc(readFile(`/proc/${pid}/fdinfo/${fd}`, 'utf8'))
+    if (info === DENIED) return DENIED
+    if (/^lock:.*FLOCK/m.test(info ?? '')) return true
+  }
+  return false
 }
 
 /** Kills the holders and resolves, with all pids that were killed, when they hold nothing any more. */
@@ -36,9 +55,9 @@ export async function killHolders(path: string): Promise<number[]> {
 
 async function descendantsOf(roots: number[]): Promise<number[]> {
   const parents = new Map<number, number>()
-  for (const pid of await numbers('/proc')) {
-    const text = await readFile(`/proc/${pid}/stat`, 'utf8').catch(() => undefined)
-    if (text) parents.set(pid, Number(text.slice(text.lastIndexOf(')') + 2).split(' ')[1]))
+  for (const pid of await listPids()) {
+    const status = await readStatus(pid)
+    if (status && status !== DENIED) parents.set(pid, status.parent)
   }
   const found: number[] = []
   for (let level = roots; level.length > 0; ) {

@@ -6,6 +6,7 @@ import { lstat, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { writeCanary } from './canary.ts'
 import { epochFolder, raiseEpoch, readBeside, underEpoch, writeBeside } from './epoch.ts'
 import { environmentOf, pidsOf, readPosition, type Site, withSite } from './site.ts'
@@ -109,11 +110,7 @@ export async function isPromoted(site: Site): Promise<boolean> {
   return !(await present(join(site.dataDir, 'standby.signal')))
 }
 
-export const present = (path: string): Promise<boolean> =>
-  lstat(path).then(
-    () => true,
-    () => false,
-  )
+export const present = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
 
 async function send(site: Site, epoch: number, timeoutMs: number): Promise<void> {
   const sql = `select case when pg_is_in_recovery() then pg_promote(true, ${Math.ceil(timeoutMs / 1000)}) end`

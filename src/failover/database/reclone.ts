@@ -5,6 +5,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
 import { giveTo } from '../../drivers/postgres-common/folder.ts'
 import { renameDurably } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { requireFree } from './disk-space.ts'
 import { underEpoch } from './epoch.ts'
 import { isKept, removeFolder } from './kept-copy.ts'
@@ -55,7 +56,7 @@ async function oldData({ site, fork }: RecloneRequest, folders: Folders): Promis
       object: folders.data,
       next: 'stop that process first',
     })
-  const old = await readdir(folders.data).catch(() => [] as string[])
+  const old = await readdir(folders.data).catch(ifMissing<string[]>([]))
   if (old.length === 0) return 'none'
   return (await isKept(folders, fork)) ? 'kept' : 'only here'
 }

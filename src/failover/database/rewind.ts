@@ -8,6 +8,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { readControlData } from './control-data.ts'
 import { underEpoch } from './epoch.ts'
 import type { Fork } from './fork.ts'
@@ -81,11 +82,11 @@ export async function checkpointed(primary: Site): Promise<number> {
 /** The old data under the other name: moved there the first time, copied from what was kept after a half. */
 async function prepareTarget(site: Site, folders: Folders, kept: string): Promise<void> {
   await removeFolder(folders.rebuild)
-  const old = await readdir(folders.data).catch(() => [] as string[])
+  const old = await readdir(folders.data).catch(ifMissing<string[]>([]))
   if (old.length > 0) {
     await renameDurably(folders.data, folders.rebuild)
   } else {
-    const spaces = await readdir(join(kept, 'pg_tblspc')).catch(() => [] as string[])
+    const spaces = await readdir(join(kept, 'pg_tblspc')).catch(ifMissing<string[]>([]))
     if (spaces.length > 0)
       throw new HoldfastError(
         'REWIND_FAILED',

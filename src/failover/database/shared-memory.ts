@@ -2,6 +2,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
+import { ifMissing } from '../../storage/missing.ts'
 
 export interface Segment {
   key: number
@@ -14,7 +15,7 @@ export interface PidFile {
 
 /** What postmaster.pid says; whether the process is there is another question. */
 export async function readPidFile(site: { dataDir: string }): Promise<PidFile | undefined> {
-  const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(() => '')).split('\n')
+  const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
   // Negative for a single-user server, as pg_rewind starts one.
   const pid = Math.abs(Number(lines[0]))
   if (!Number.isInteger(pid) || pid < 1) return undefined

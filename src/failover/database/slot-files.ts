@@ -1,6 +1,7 @@
 /** Replication slots as their files say: also those of a server that is down, or that somebody has just fenced. */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { ifMissing } from '../../storage/missing.ts'
 
 export interface SlotFile {
   name: string
@@ -20,8 +21,8 @@ const SYNCED = 193
 /** Without those that end with their session. */
 export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
   const found: SlotFile[] = []
-  for (const name of (await readdir(join(dataDir, SLOTS)).catch(() => [])).sort()) {
-    const state = await readFile(join(dataDir, SLOTS, name, 'state')).catch(() => undefined)
+  for (const name of (await readdir(join(dataDir, SLOTS)).catch(ifMissing<string[]>([]))).sort()) {
+    const state = await readFile(join(dataDir, SLOTS, name, 'state')).catch(ifMissing(undefined))
     if (!state || state.length < PERSISTENCY + 4 || state.readUInt32LE(PERSISTENCY) !== PERSISTENT) continue
     const kind = state.readUInt32LE(DATABASE) === 0 ? 'physical' : 'logical'
     found.push({ name, kind, synced: (state[SYNCED] ?? 0) !== 0 })

@@ -5,6 +5,7 @@ import { formatConnection } from '../../drivers/postgres-common/connect.ts'
 import { giveTo } from '../../drivers/postgres-common/folder.ts'
 import { run } from '../../process/run.ts'
 import { writeDurably } from '../../storage/durable.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { settleInherited } from './archive-status.ts'
 import { syncTree } from './kept-copy.ts'
 import { foldersOf } from './rebuild-folders.ts'
@@ -33,7 +34,7 @@ export interface StandbyFiles {
 export async function configureStandby({ site, primary, dir, configFrom }: StandbyFiles): Promise<void> {
   if (configFrom && configFrom !== dir) await putBackConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
-  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(() => '') : addressLines(site)
+  const own = configFrom ? await readFile(join(configFrom, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')) : addressLines(site)
   const kept = own.split('\n').filter((line) => line !== '' && !REPLACED.test(line))
   const lines = [
     ...kept,

@@ -1,6 +1,7 @@
 /** Which segment files of a timeline there are, in pg_wal or in the archive, put together in one folder to read. */
 import { open, mkdir, readdir, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
+import { ifMissing } from '../../storage/missing.ts'
 import { segmentName, segmentStart } from './wal-position.ts'
 
 /** Writes the named segment to the path; false where the archive has none. */
@@ -22,7 +23,7 @@ interface Header {
 
 /** What the first page of a segment file says of itself; undefined where it is none. */
 async function headerOf(path: string): Promise<Header | undefined> {
-  const file = await open(path, 'r').catch(() => undefined)
+  const file = await open(path, 'r').catch(ifMissing(undefined))
   if (!file) return undefined
   try {
     const buffer = Buffer.alloc(HEADER_BYTES)

@@ -6,6 +6,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { majorOf, versionOf } from '../../drivers/postgres-common/programs.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { type ArchiveGet, type Assembled, assembleForward, linkSegment, segmentBytesOf, type WalSource } from './wal-files.ts'
 import { forkPoint, formatLsn, historyName, parseLsn, segmentStart } from './wal-position.ts'
 import { type Changes, type Commit, createTally, type Tally } from './wal-records.ts'
@@ -117,7 +118,7 @@ async function linkBackwards(source: WalSource, first: bigint, reach: number, se
 /** True where the timeline began in this segment: no transaction of it is older. */
 async function beganAt({ walDir, timeline }: WalkRequest, position: bigint, segmentBytes: number): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
-  const history = await readFile(join(walDir, historyName(timeline)), 'utf8').catch(() => '')
+  const history = await readFile(join(walDir, historyName(timeline)), 'utf8').catch(ifMissing(''))
   const start = forkPoint(history, timeline - 1)
   return start !== undefined && parseLsn(start) >= position
 }

@@ -1,0 +1,18 @@
+/** Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges: `inspect-processes.ts WHAT PATH [UID]`. */
+import { holdersOf as storeHolders } from '../../src/drivers/rocksdb/holders.ts'
+import { isPinned } from '../../src/failover/database/control-data.ts'
+import { holdersOf as lockHolders } from '../../src/failover/database/lock-holders.ts'
+import { processesIn } from '../../src/process/in-folder.ts'
+import { stopMarked } from '../../src/process/marked.ts'
+
+const [what = '', path = '', uid] = process.argv.slice(2)
+const INSPECTIONS: Record<string, () => Promise<unknown>> = {
+  folder: async () => (await processesIn(path)).map(({ pid }) => pid),
+  lock: () => lockHolders(path),
+  store: async () => (await storeHolders(path)).map(({ pid }) => pid),
+  stopMarked: async () => (await stopMarked(path)) ?? 'stopped',
+  pinned: () => isPinned({ dataDir: path }),
+}
+// After the imports, because that user may not be allowed to read the sources.
+if (uid !== undefined) process.setuid?.(Number(uid))
+console.log(JSON.stringify(await INSPECTIONS[what]?.().catch((error: { code: string }) => error.code)))
