@@ -97,6 +97,8 @@ export function parseRepository(url: string): RepositoryConfig {
     prefix: found[2] ?? '',
     region: region ?? 'us-east-1',
     uploads: 4,
+    checksums: true,
+    conditionalWrites: 'auto',
     ...(endpoint && { endpoint }),
     ...(caFile && { caFile }),
   }

@@ -27,8 +27,7 @@ async function openBare(config: RepositoryConfig): Promise<Store> {
   if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
   // Its client takes longer to load than a small object to store.
   const { createS3Store } = await import('./s3.ts')
-  const { bucket, region, endpoint, prefix, caFile, storageClass, uploads } = config
-  return createS3Store({ bucket, region, endpoint, prefix, caFile, storageClass, uploads, credentials: await credentialsOf(config) })
+  return createS3Store({ ...config, credentials: await credentialsOf(config) })
 }
 
 async function credentialsOf({

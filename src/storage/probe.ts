@@ -13,6 +13,8 @@ interface Probe {
 interface Outcome {
   ok: boolean
   detail: string
+  /** Overrides the advice of the probe. */
+  next?: string
 }
 
 const well = (detail: string): Outcome => ({ ok: true, detail })
@@ -32,7 +34,7 @@ const PROBES: Probe[] = [
   },
   {
     name: 'nothing is overwritten',
-    next: 'use a store that honours If-None-Match on PutObject',
+    next: 'use a store that honours If-None-Match on PutObject, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
       const first = Buffer.from('first')
       await store.put(key, first, { ifAbsent: true })
@@ -57,7 +59,7 @@ const PROBES: Probe[] = [
   },
   {
     name: 'upload in parts',
-    next: 'use a store that honours If-None-Match on CompleteMultipartUpload',
+    next: 'use a store that honours If-None-Match on CompleteMultipartUpload, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
       const sent = await upload(store, key)
       if (!(await readAll(store, key)).equals(sent)) return ill('the store returned other data than was uploaded')
@@ -109,13 +111,18 @@ export async function probeStore(store: Store): Promise<Finding[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
   const findings: Finding[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
-    const outcome = await run(store, `${folder}/${number}`).catch((error: unknown) => ill(messageOf(error)))
-    findings.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next }) })
+    const outcome = await run(store, `${folder}/${number}`).catch(outcomeOfError)
+    findings.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
   }
   await tidy(store, folder).catch((error: unknown) =>
     findings.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
   )
   return findings
+}
+
+function outcomeOfError(error: unknown): Outcome {
+  const isUnsupported = error instanceof HoldfastError && error.code === 'STORE_UNSUPPORTED'
+  return { ...ill(messageOf(error)), ...(isUnsupported && { next: error.next }) }
 }
 
 /** True where it fails for this very reason; any other failure is the finding. */

@@ -12,6 +12,10 @@ export interface S3Options {
   /** Without it the SDK looks where AWS's own tools look: environment, profile, instance role. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
   storageClass?: string
+  /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
+  checksums?: boolean
+  /** `native` sends `If-None-Match`, `emulated` checks before and after a create-only write, and `auto`, the default, does both. */
+  conditionalWrites?: 'auto' | 'native' | 'emulated'
   /** Parts in flight at once; a few sockets more are kept for small requests. */
   uploads?: number
   /** A connection that carries nothing for so long is an error; 60 s by default. */
@@ -40,11 +44,13 @@ export function createS3Client(options: S3Options): S3Client {
       httpsAgent: { ...agent, ...(options.caFile ? { ca: readCa(options.caFile) } : {}) },
     },
   })
-  if (isOverTls(options)) leaveBodiesUnsigned(client)
+  if (hasUnsignedParts(options)) leaveBodiesUnsigned(client)
   return client
 }
 
-export const isOverTls = ({ endpoint }: Pick<S3Options, 'endpoint'>): boolean => !endpoint || endpoint.startsWith('https:')
+/** True if the signature of a part omits its data, which requires both TLS and a checksum. */
+export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpoint' | 'checksums'>): boolean =>
+  checksums !== false && (!endpoint || endpoint.startsWith('https:'))
 
 /** Over TLS the part's CRC guards the bytes: SHA-256 of each for the signature would cost more than BLAKE3 and CRC together. */
 function leaveBodiesUnsigned(client: S3Client): void {

@@ -26,7 +26,9 @@ export interface S3Context {
   bucket: string
   storageClass: string | undefined
   /** Then a part is signed without its bytes, and can be sent as a stream. */
-  overTls: boolean
+  hasUnsignedParts: boolean
+  /** If true, create-only writes do not rely on `If-None-Match` alone. */
+  checksCreateOnly: boolean
   name: string
   full(key: string): string
   head(key: string): Promise<ObjectInfo | undefined>
@@ -60,7 +62,7 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Up
 }
 
 function uploadOf(context: S3Context, key: string, id: string): Upload {
-  const { client, bucket, full, overTls } = context
+  const { client, bucket, full, hasUnsignedParts } = context
   const parts = new Map<number, Part>()
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
   /** A server that knows no such upload hangs up while the part is on its way, and its answer is lost: ask again without a body. */
@@ -81,7 +83,7 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
           new UploadPartCommand({
             ...at,
             PartNumber: number,
-            Body: overTls ? Readable.from(slicesOf(body), { objectMode: false }) : body,
+            Body: hasUnsignedParts ? Readable.from(slicesOf(body), { objectMode: false }) : body,
             ContentLength: body.length,
             ChecksumCRC32: crc,
           }),
@@ -95,6 +97,7 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
     },
 
     async complete(whole) {
+      if (context.checksCreateOnly && (await context.head(key))) throw conflict(key)
       const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
       try {
         await client.send(

@@ -1,4 +1,4 @@
-/** A store in an S3 bucket. Conditional writes and whole-object checksums are the store's own; doctor proves that it has them. */
+/** A store in an S3 bucket. It uses the store's conditional writes and whole-object checksums, which doctor tests. */
 import { PassThrough, type Readable, Transform } from 'node:stream'
 import {
   DeleteObjectCommand,
@@ -11,8 +11,10 @@ import {
 import { crc32Of } from './crc.ts'
 import { checkKey } from './keys.ts'
 import { createS3Classes } from './s3-classes.ts'
-import { createS3Client, isOverTls, type S3Options } from './s3-client.ts'
+import { createS3Client, hasUnsignedParts, type S3Options } from './s3-client.ts'
+import { isKeyTaken, isOverwritten } from './s3-create-only.ts'
 import { factsOf, s3Problem } from './s3-errors.ts'
+import { applyFeatureSettings } from './s3-features.ts'
 import { classIn, headOrNone, infoOf, isLocked } from './s3-head.ts'
 import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
 import type { ObjectInfo, Store } from './store.ts'
@@ -60,7 +62,8 @@ export function createS3Store(options: S3Options): Store {
     async put(key, body, { ifAbsent }) {
       checkKey(key)
       try {
-        await client.send(
+        if (ifAbsent && (await isKeyTaken(context, key))) return 'exists'
+        const { ETag } = await client.send(
           new PutObjectCommand({
             ...at(key),
             Body: body,
@@ -69,7 +72,7 @@ export function createS3Store(options: S3Options): Store {
             ...(ifAbsent ? { IfNoneMatch: '*' } : {}),
           }),
         )
-        return 'created'
+        return ifAbsent && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
       } catch (error) {
         if (ifAbsent && factsOf(error).status === 412) return 'exists'
         throw problem(error, 'write', key)
@@ -106,13 +109,15 @@ function contextOf(options: S3Options): S3Context {
   const prefix = options.prefix.replace(/^\/+|\/+$/g, '')
   const full = (key: string) => (prefix ? `${prefix}/${key}` : key)
   const name = `s3://${options.bucket}${prefix ? `/${prefix}` : ''}`
+  applyFeatureSettings(client, options, name)
   const problem: S3Context['problem'] = (error, action, key) => s3Problem(error, name, action, key)
   const head = async (key: string): Promise<ObjectInfo | undefined> => {
     const found = await headOrNone({ client, bucket: options.bucket, full, problem }, key)
     return found && infoOf(key, found)
   }
   const { bucket, storageClass } = options
-  return { client, bucket, storageClass, overTls: isOverTls(options), name, full, head, problem }
+  const checksCreateOnly = options.conditionalWrites !== 'native'
+  return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, full, head, problem }
 }
 
 /** Ends with an error where the connection gives fewer bytes than the store announced. */

@@ -8,7 +8,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { VERSION } from '../core/version.ts'
 import { parseHistory } from '../core/wal.ts'
 import { createSink } from '../pipeline/capture.ts'
-import type { ObjectInfo, Store } from '../storage/store.ts'
+import { type ObjectInfo, readAll, type Store } from '../storage/store.ts'
 import { digestOf, openFile, sizeOf, textOf, unchanged } from './file.ts'
 import { parseWalName, placeOf, recordKeyOf, type WalName } from './names.ts'
 import { findRecord, type ReadingArchive, type WalRecord, walRecordSchema } from './record.ts'
@@ -34,7 +34,12 @@ const ONE_REQUEST = 64 * MIB
 /** What zstd and age add at most to what cannot be compressed. */
 const packed = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
-/** Throws STORE_CONFLICT where other content is archived under the name, which stays as it is. */
+/**
+ * Throws STORE_CONFLICT where other content is archived under the name, which stays as it is.
+ *
+ * Never deletes the data of another attempt. If the store ignores `If-None-Match`, that attempt may still replace the record.
+ * Data left by a killed attempt is pruned together with the segment.
+ */
 export async function pushWal(archive: WritingArchive, path: string, signal?: AbortSignal): Promise<Pushed> {
   const name = parseWalName(basename(path))
   // A file that another repository already has must not count as archived.
@@ -45,8 +50,6 @@ export async function pushWal(archive: WritingArchive, path: string, signal?: Ab
     const there = await standing(archive, name)
     const record = there.has(recordKeyOf(archive.archive, name)) ? await findRecord(archive, name) : undefined
     const pushed = record ? await compare(archive, record, file, there) : await archiveFile({ archive, name, file, path, signal })
-    // Of tries that were killed, or of one beside this one that can no longer win.
-    await sweep(archive, name, pushed.record, there)
     if (size > ONE_REQUEST) await sweepUploads(archive, name)
     const { plainBytes, storedBytes } = pushed.record.artifact
     return { name: name.name, outcome: pushed.outcome, plainBytes, storedBytes }
@@ -66,34 +69,39 @@ interface Archiving {
 }
 
 async function archiveFile(work: Archiving): Promise<Outcome> {
-  const { archive, name, signal } = work
+  const { archive, name } = work
   const stored = await storeContent(work)
   if ('record' in stored) return stored
   const { artifact } = stored
-  try {
-    signal?.throwIfAborted()
-    const history = name.kind === 'history' ? { history: parseHistory(await textOf(work.file)) } : {}
-    const record: WalRecord = {
-      format: 'holdfast/v1',
-      type: 'wal',
-      archive: archive.archive,
-      name: name.name,
-      archivedAt: new Date().toISOString(),
-      writtenAt: (await work.file.stat()).mtime.toISOString(),
-      holdfastVersion: VERSION,
-      artifact,
-      encryption: { recipients: [...archive.recipients] },
-      ...history,
-    }
-    const { bytes } = seal(archive, walRecordSchema, record)
-    if ((await archive.store.put(recordKeyOf(archive.archive, name), bytes, { ifAbsent: true })) === 'created')
-      return { outcome: 'archived', record }
-  } catch (error) {
+  const { record, bytes } = await sealRecord(work, artifact).catch(async (error: unknown) => {
     await archive.store.delete(artifact.key)
     throw error
-  }
+  })
+  const key = recordKeyOf(archive.archive, name)
+  // If this throws, the record may have been stored nevertheless, so the data must stay.
+  await archive.store.put(key, bytes, { ifAbsent: true })
+  // Only the stored record tells which of several concurrent attempts won.
+  if ((await readAll(archive.store, key)).equals(bytes)) return { outcome: 'archived', record }
   await archive.store.delete(artifact.key)
   return compareWithWinner(work)
+}
+
+async function sealRecord({ archive, name, file, signal }: Archiving, artifact: WalRecord['artifact']) {
+  signal?.throwIfAborted()
+  const history = name.kind === 'history' ? { history: parseHistory(await textOf(file)) } : {}
+  const record: WalRecord = {
+    format: 'holdfast/v1',
+    type: 'wal',
+    archive: archive.archive,
+    name: name.name,
+    archivedAt: new Date().toISOString(),
+    writtenAt: (await file.stat()).mtime.toISOString(),
+    holdfastVersion: VERSION,
+    artifact,
+    encryption: { recipients: [...archive.recipients] },
+    ...history,
+  }
+  return { record, bytes: seal(archive, walRecordSchema, record).bytes }
 }
 
 /** Under a name of its own for each try: a straggler spoils nothing, and nothing is overwritten. */
@@ -164,11 +172,6 @@ async function standing({ archive, store }: WritingArchive, name: WalName): Prom
   const found = new Map<string, ObjectInfo>()
   for await (const info of store.list(placeOf(archive, name))) found.set(info.key, info)
   return found
-}
-
-async function sweep({ archive, store }: WritingArchive, name: WalName, record: WalRecord, there: ReadonlyMap<string, ObjectInfo>) {
-  const kept = [recordKeyOf(archive, name), record.artifact.key]
-  for (const key of there.keys()) if (!kept.includes(key)) await store.delete(key)
 }
 
 async function sweepUploads({ archive, store }: WritingArchive, name: WalName): Promise<void> {

@@ -1,5 +1,5 @@
 /** Each repository: whether it can be reached, is encrypted on the way, and keeps the promises that Holdfast relies on. */
-import type { Config } from '../../config/schema.ts'
+import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { openStore } from '../../storage/open.ts'
 import { probeStore } from '../../storage/probe.ts'
 import type { Store } from '../../storage/store.ts'
@@ -16,7 +16,7 @@ export async function examineRepositories({ repositories }: Config, findings: Fi
       findings.say(!next, name, 'TLS', detail, next ?? '')
     }
     await findings.guard(name, 'reachable', async () => {
-      const store = await openStore(name, repository, TRIES)
+      const store = await openStore(name, withoutEmulation(repository), TRIES)
       try {
         await examineStore(name, store, findings)
       } finally {
@@ -24,6 +24,11 @@ export async function examineRepositories({ repositories }: Config, findings: Fi
       }
     })
   }
+}
+
+/** The emulation of conditional writes would hide from the probes that a store ignores them. */
+function withoutEmulation(repository: RepositoryConfig): RepositoryConfig {
+  return repository.type === 's3' && repository.conditionalWrites === 'auto' ? { ...repository, conditionalWrites: 'native' } : repository
 }
 
 async function examineStore(name: string, store: Store, findings: Findings): Promise<void> {

@@ -30,6 +30,11 @@ const s3Repository = z.strictObject({
   storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
   transitions,
   retrieval,
+  checksums: z.boolean().default(true).describe('send CRC32 checksum headers; set it to false if the store rejects them'),
+  conditionalWrites: z
+    .enum(['auto', 'native', 'emulated'])
+    .default('auto')
+    .describe('how overwriting is prevented: native sends If-None-Match, emulated checks before and after each write, auto does both'),
   uploads: z.number().int().min(1).max(16).default(4).describe('how many parts to upload at once'),
   limit,
   bandwidth: bandwidthSchema.optional(),

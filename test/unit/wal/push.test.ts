@@ -9,6 +9,8 @@ import { fetchWal } from '../../../src/wal/fetch.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 import { keysIn, stranger } from '../../support/catalog.ts'
+import { heldIn } from '../../../src/wal/contents.ts'
+import { removeWal } from '../../../src/wal/remove.ts'
 
 const NAME = '000000010000000000000003'
 const PLACE = `holdfast/wal/v1/shop/00000001/${NAME}/`
@@ -141,23 +143,22 @@ describe('a push that does not get to its end', () => {
     expect(await keysIn(store)).toEqual([])
   })
 
-  it('leaves nothing where the record cannot be stored', async () => {
+  it('is not archived if the record cannot be stored', async () => {
     const failing = beforePut(async (key) => {
       if (key.endsWith('wal.json')) throw new Error('the disk is full')
     })
     await expect(pushWal(under.on(failing), await under.file(NAME))).rejects.toThrow('the disk is full')
-    expect(await keysIn(store)).toEqual([])
+    expect(await keysIn(store)).not.toContain(`${PLACE}wal.json`)
   })
 
-  it('and was killed there is no archived file, and what it left goes with the next push', async () => {
+  it('and was killed there is no archived file, and its data is pruned together with the segment', async () => {
     await store.put(`${PLACE}00aa00aa00aa00aa.zst.age`, Buffer.from('half'), { ifAbsent: true })
     expect(await fetchWal(under.on(store), NAME, join(under.dir, 'nothing'))).toBeUndefined()
     const path = await under.file(NAME)
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'archived' })
-    expect(await keysIn(store)).toHaveLength(2)
-    await store.put(`${PLACE}00aa00aa00aa00aa.zst.age`, Buffer.from('late'), { ifAbsent: true })
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'same' })
-    expect(await keysIn(store)).toHaveLength(2)
+    await removeWal(under.on(store), (await heldIn(under.on(store))).held)
+    expect(await keysIn(store)).toEqual([])
   })
 
   it('of a large file leaves no parts behind either', async () => {
