@@ -41,6 +41,10 @@ export const OPTIONAL_READY = {
     },
     go: 'github.com/versity/versitygw/cmd/versitygw@v1.8.0',
   },
+  // An S3 server that ignores If-None-Match.
+  garage: {
+    conda: { name: 'garage==2.2.0', sha256: '57da8bd12c48db813a0874949e30238f90bcf53194957f5cee1d37f8624e84c9' },
+  },
   vault: {
     conda: { name: 'vault==2.0.1', sha256: 'c76ca68dffd0ef1a685e5261e1e4ab9b40afc7e45ddc599b39cd65eddaef3f95' },
   },
