@@ -5,12 +5,12 @@ import type { Due, Message, Ping, Watch } from '../src/contract/notify.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { dueNow } from '../src/notify/look.ts'
-import { failedRuns } from '../src/notify/runs.ts'
 import { ping, send } from '../src/notify/send.ts'
 import { failureOf } from '../src/runs/failure.ts'
 import { createCollect } from '../src/state/collect.ts'
-import { lastCheckOf, SWITCHES } from '../src/state/groups.ts'
-import { lastBackupOf, type Overview, type RunSeen } from '../src/state/overview.ts'
+import { failedRuns } from '../src/state/failed-runs.ts'
+import { SWITCHES } from '../src/state/groups.ts'
+import type { Overview, RunSeen } from '../src/state/overview.ts'
 import type { Services } from './services.ts'
 
 export interface NotifyActivities {
@@ -53,12 +53,10 @@ async function lastWatch({ workflow }: Client): Promise<Watch | undefined> {
 
 /** What the ended runs that are told of say themselves; asked once of each. */
 async function reasonsOf(overview: Overview, client: Client, said: Map<string, string>): Promise<Map<string, string>> {
-  const { runs, sources, groups } = overview
-  const ended = [
-    ...failedRuns(overview),
-    ...sources.map(({ source }) => lastBackupOf(runs, source)),
-    ...groups.map(({ group }) => lastCheckOf(runs, group)),
-  ].filter((run) => run?.outcome === 'failed')
+  const { groups } = overview
+  const runs = [...overview.runs, ...overview.failures]
+  const causes = overview.reasons.map(({ run }) => runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'))
+  const ended = [...failedRuns(overview), ...causes]
   const switches = groups.map(({ group }) => runs.find(({ type, about }) => about === group && SWITCHES.includes(type)))
   const reasons = new Map<string, string>()
   for (const run of new Set([...ended, ...switches])) {

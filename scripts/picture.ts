@@ -8,6 +8,7 @@ import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import type { PointSummary } from '../src/core/records.ts'
+import { assessHealth } from '../src/state/health.ts'
 import { type Known, type Overview, overviewOf, type RunSeen } from '../src/state/overview.ts'
 import { overviewPage } from '../src/web/pages/overview.ts'
 import { nothingSeen, openSamplePage } from './sample-page.ts'
@@ -57,7 +58,7 @@ export function sample(): Overview {
     overviewOf('sessions', known({ driver: 'redis', points: sessions, restoreSeconds: 9 }, 170)),
     overviewOf('uploads', known({ driver: 'bucket', points: uploads, restoreSeconds: 1900 }, 480)),
   ]
-  return { ...nothingSeen(), at: new Date(NOW).toISOString(), sources, runs }
+  return assessHealth({ ...nothingSeen(), at: new Date(NOW).toISOString(), sources, runs })
 }
 
 /** Who looks. */

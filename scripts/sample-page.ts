@@ -7,7 +7,8 @@ import { createToken } from '../src/access/tokens.ts'
 import { parseConfig } from '../src/config/load.ts'
 import type { Role } from '../src/contract/vocabulary.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import type { Overview } from '../src/state/overview.ts'
+import { assessHealth } from '../src/state/health.ts'
+import type { Observations, Overview } from '../src/state/overview.ts'
 import { createWatched, type Watched } from '../src/state/watch.ts'
 import { createWebServer, type WebParts } from '../src/web/server.ts'
 
@@ -34,7 +35,7 @@ sources: {}
 `
 
 /** The state where there is nothing, for whoever needs a part of it. */
-export const nothingSeen = (): Overview => ({
+export const nothingSeen = (): Observations => ({
   at: new Date().toISOString(),
   ...{
     sources: [],
@@ -45,16 +46,20 @@ export const nothingSeen = (): Overview => ({
     runs: [],
     failures: [],
     schedules: [],
+    queues: [],
     certificates: [],
     problems: [],
   },
 })
 
-export async function openSamplePage(look: () => Partial<Overview>, { client, config: more = '' }: SampleParts = {}): Promise<SamplePage> {
+export async function openSamplePage(
+  look: () => Partial<Observations>,
+  { client, config: more = '' }: SampleParts = {},
+): Promise<SamplePage> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-web-'))
   const tokensFile = join(dir, 'tokens.json')
   const config = parseConfig(SMALL + more, 'test')
-  const state = createWatched(async () => ({ ...nothingSeen(), ...look() }), 20)
+  const state = createWatched(async () => assessHealth({ ...nothingSeen(), ...look() }), 20)
   const away = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nothing answers here')
   }

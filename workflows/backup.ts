@@ -37,7 +37,12 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
       // What a restore is about to replace is kept as it is, good or not: a restore does not wait for its proof.
       const verify = input.verify ?? input.prove ?? (autoVerify && input.kind !== 'pre_restore' ? 'full' : undefined)
       // Nor does whoever asked for it wait for copies of what is about to be replaced or changed.
-      const then = { source, verify, copies: input.kind === 'pre_restore' || input.kind === 'pre_migration' ? [] : copies }
+      const then = {
+        source,
+        kind: input.kind,
+        verify,
+        copies: input.kind === 'pre_restore' || input.kind === 'pre_migration' ? [] : copies,
+      }
       await follow(then, view, result)
       result.seconds = (Date.now() - started) / 1000
       return result
@@ -122,7 +127,7 @@ async function take(
 
 /** The point is published: what goes wrong from here degrades the run and never un-publishes it. */
 async function follow(
-  input: Pick<BackupInput, 'source' | 'verify'> & { copies: string[] },
+  input: Pick<BackupInput, 'source' | 'kind' | 'verify'> & { copies: string[] },
   view: View,
   result: BackupResult,
 ): Promise<void> {
@@ -138,6 +143,8 @@ async function follow(
     }
   }
   for (const to of input.copies) await copyTo({ source: input.source, to }, view, result)
+  // The restore that takes this backup holds the lock that retention needs.
+  if (input.kind === 'pre_restore') return
   view.phase('retention')
   await CancellationScope.nonCancellable(async () => {
     try {

@@ -28,6 +28,7 @@ tests:
       - { series: "holdfast_problems", values: "0x240" }
       - { series: "holdfast_temporal_up", values: "1x240" }
     alert_rule_test:
+      - { eval_time: 9d, alertname: HoldfastUnhealthy }
       - { eval_time: 9d, alertname: BackupFailed }
       - { eval_time: 9d, alertname: BackupStale }
       - { eval_time: 9d, alertname: BackupMissing }
@@ -189,7 +190,7 @@ tests:
         alertname: SourceFailing
         exp_alerts:
           - exp_labels: { severity: critical, source: orders }
-            exp_annotations: { summary: "The last backup or verification of orders failed", action: holdfast status }
+            exp_annotations: { summary: "The last backup or verification of orders failed, or its repository accepts no backups", action: holdfast status }
       - eval_time: 2h
         alertname: FailoverNotReady
         exp_alerts:
@@ -200,3 +201,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: 2 runs wait for a person, action: holdfast status }
+  - name: a reason of the health verdict
+    interval: 5m
+    input_series:
+      - { series: 'holdfast_health_reason{reason="schedulePaused",subject="orders/full"}', values: "1x12" }
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: HoldfastUnhealthy
+        exp_alerts:
+          - exp_labels: { severity: warning, reason: schedulePaused, subject: orders/full }
+            exp_annotations: { summary: "Holdfast is not healthy: schedulePaused orders/full", action: holdfast status }

@@ -2,6 +2,13 @@
 groups:
   - name: holdfast
     rules:
+      - alert: HoldfastUnhealthy
+        expr: holdfast_health_reason == 1
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Holdfast is not healthy: {{ $labels.reason }} {{ $labels.subject }}"
+          action: "holdfast status"
       - alert: BackupFailed
         expr: time() - backup_last_success_timestamp_seconds > 24 * 3600
         for: 1h # a daily backup takes its time
@@ -45,7 +52,7 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "The last backup or verification of {{ $labels.source }} failed"
+          summary: "The last backup or verification of {{ $labels.source }} failed, or its repository accepts no backups"
           action: "holdfast status"
       - alert: RpoMissed
         expr: holdfast_loss_seconds > holdfast_loss_objective_seconds

@@ -86,6 +86,11 @@ async function main(): Promise<number> {
     },
     onPage: (stack, url) => {
       lookAround = async () => {
+        // After the failback, the readiness of the group is unknown until its next scheduled check.
+        for (const group of Object.keys(stack.config.failoverGroups)) {
+          const run = { taskQueue: 'holdfast', workflowId: `evaluateReadiness/${group}/quickstart`, args: [{ group }] }
+          await stack.client.workflow.start('evaluateReadiness', run)
+        }
         say(`To back up, restore and fail over on the page, sign in with this token: ${await signInToken(stack)}`)
         say(`Everything stays up until you press Ctrl-C. Look around at ${url}`)
       }

@@ -2,29 +2,37 @@
 import { sizeText } from '../core/duration.ts'
 import { bytes, span } from '../core/readable.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
-import { shrinkWarning } from '../core/shrink.ts'
+import { headlineOf, titleOf } from '../state/health.ts'
 import { missedText } from '../state/objectives.ts'
-import type { CopiesStatus } from '../state/points.ts'
+import type { Overview, SourceOverview } from '../state/overview.ts'
 import type { SourceStats } from '../state/source-stats.ts'
 import type { SourceStatus } from '../state/source-status.ts'
 import { columns } from './output.ts'
 
-export function statusLines(statuses: readonly SourceStatus[]): string[] {
-  const rows = statuses.map((s) => [
+export function statusLines(sources: readonly SourceOverview[]): string[] {
+  const rows = sources.map((s) => [
     s.source,
-    String(s.points),
-    s.newest ?? '-',
-    s.ageHours === undefined ? '-' : `${s.ageHours.toFixed(1)} h`,
-    s.newestGood ?? 'NONE',
-    s.fresh === undefined ? '-' : s.fresh ? 'yes' : 'STALE',
+    s.health === 'recoverable' ? s.health : s.health.toUpperCase(),
+    ...(s.isUnknown
+      ? ['?', '?', '?', '?', '?']
+      : [
+          String(s.points),
+          s.newest ?? '-',
+          s.ageHours === undefined ? '-' : `${s.ageHours.toFixed(1)} h`,
+          s.newestGood ?? 'NONE',
+          s.fresh === undefined ? '-' : s.fresh ? 'yes' : 'STALE',
+        ]),
   ])
-  return [
-    ...columns([['source', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows]),
-    ...statuses.flatMap(({ source, shrink }) => (shrink ? `SHRANK ${source}. ${shrinkWarning(source, shrink)}` : [])),
-    ...statuses.flatMap(({ source, failed = [] }) =>
-      failed.map((id) => `VERIFICATION FAILED ${source} ${id}. For the reason: holdfast show ${source} ${id}`),
-    ),
-  ]
+  return columns([['source', 'health', 'points', 'newest', 'age', 'newest verified', 'fresh'], ...rows])
+}
+
+/** Each reason of the verdict with its next command, and then the verdict in one sentence. */
+export function verdictLines(overview: Overview): string[] {
+  const lines = overview.reasons.flatMap((reason) => [
+    `${reason.health.toUpperCase()} ${titleOf(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
+    `  next: ${reason.command}`,
+  ])
+  return [...lines, headlineOf(overview)]
 }
 
 /** What would be lost and how long a restore takes, of a source with objectives; loudly where one is missed. */
@@ -73,16 +81,11 @@ export function windowLines({ source, window, windowProblem }: SourceStatus): st
   ]
 }
 
-export function copiesLines(copies: Record<string, CopiesStatus[]>): string[] {
-  return Object.entries(copies).flatMap(([source, each]) =>
-    each.flatMap(({ repository, points, newest, ageHours = 0, failed = [] }) => [
-      newest
-        ? `copies of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
-        : `copies of ${source} in ${repository}: NONE`,
-      ...failed.map(
-        (id) => `VERIFICATION FAILED ${source} ${id} in ${repository}. To copy it again: holdfast copy ${source} --to ${repository}`,
-      ),
-    ]),
+export function copiesLines({ source, copies = [] }: Pick<SourceOverview, 'source' | 'copies'>): string[] {
+  return copies.map(({ repository, points, newest, ageHours = 0 }) =>
+    newest
+      ? `copies of ${source} in ${repository}: ${points}, the newest ${newest}, ${ageHours.toFixed(1)} h old`
+      : `copies of ${source} in ${repository}: NONE`,
   )
 }
 

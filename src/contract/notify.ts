@@ -17,8 +17,10 @@ export const INCIDENT_KINDS = {
   missed: 'P2',
   /** A failover would not work. */
   notReady: 'P2',
-  /** A repository does not answer. */
+  /** A repository does not answer, or is above its limit. */
   repository: 'P2',
+  /** Scheduled work does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
+  schedule: 'P2',
   /** Moments that cannot be restored, because log is missing. */
   log: 'P2',
   /** Records that cannot be trusted. */

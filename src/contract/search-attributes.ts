@@ -11,4 +11,4 @@ export const SEARCH_ATTRIBUTES = {
 } as const
 
 /** `success` is never said of a run that lost an optional part: that is `degraded`. */
-export type Outcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'awaiting-operator' | 'running'
+export type Outcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'

@@ -31,11 +31,11 @@ export function addRecoveryTools(server: McpServer, parts: AgentParts): void {
     ({ source: name, run }) =>
       answered(async () => {
         if (run !== undefined) return { ...(await describeRun(await parts.client(), run)) }
-        const { at, sources, groups, waiting, problems } = await parts.overview()
+        const { at, health, reasons, sources, groups, waiting, problems } = await parts.overview()
         const wanted = name === undefined ? undefined : sourceFor(config, name)
         // The calendar and the sizes are for eyes.
         const shown = sources.filter((one) => wanted === undefined || one.source === wanted).map(({ days: _, sizes: __, ...rest }) => rest)
-        return { at, sources: shown, groups, waiting, problems }
+        return { at, health, reasons, sources: shown, groups, waiting, problems }
       }),
   )
 

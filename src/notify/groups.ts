@@ -1,8 +1,8 @@
-/** Failover groups: whether they are ready, and what becomes of a failover, for operators and for customers. Pure. */
+/** Failover groups: what becomes of a failover, for operators and for customers. Pure. */
 import type { Config } from '../config/schema.ts'
 import { shellWord } from '../core/shell.ts'
 import { runName } from '../runs/name.ts'
-import { type GroupOverview, lastCheckOf, SWITCHES } from '../state/groups.ts'
+import { type GroupOverview, SWITCHES } from '../state/groups.ts'
 import type { Overview, RunSeen } from '../state/overview.ts'
 import type { Incident } from './incident.ts'
 import type { Reasons } from './runs.ts'
@@ -11,43 +11,9 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
   return overview.groups.flatMap((seen) => {
     const { ownedBy: owner, service = 'Our service' } = failoverGroups[seen.group] ?? {}
     const last = overview.runs.find(({ type, about }) => about === seen.group && SWITCHES.includes(type))
-    const incidents = [
-      ...notReady(seen, { runs: overview.runs, last, reasons }),
-      ...(last ? [...ofSwitch(last, seen, overview, reasons), ...forCustomers(last, seen, service)] : []),
-    ]
+    const incidents = last ? [...ofSwitch(last, seen, overview, reasons), ...forCustomers(last, seen, service)] : []
     return incidents.map((one) => (one.customers || owner === undefined ? one : { ...one, text: { ...one.text, owner } }))
   })
-}
-
-interface Known {
-  runs: readonly RunSeen[]
-  last: RunSeen | undefined
-  reasons: Reasons
-}
-
-function notReady({ group, checked, command }: GroupOverview, { runs, last, reasons }: Known): Incident[] {
-  const lastCheck = lastCheckOf(runs, group)
-  // What the checks found before a switch is no longer so.
-  if (!lastCheck?.endedAt || (last && (!last.endedAt || lastCheck.endedAt < last.endedAt))) return []
-  const hasFailed = lastCheck.outcome === 'failed'
-  if (!hasFailed && (!checked || checked.ready)) return []
-  const failing = checked?.failing ?? []
-  const found = failing.map(({ name, detail }) => `${name}: ${detail}`).join('; ')
-  return [
-    {
-      id: `ready/${group}`,
-      kind: 'notReady',
-      state: hasFailed ? 'unknown' : failing.map(({ name }) => name).join(' '),
-      title: `${group} is not ready for a failover`,
-      text: {
-        what: hasFailed
-          ? `The checks of ${group} failed: ${reasons.get(lastCheck.workflowId) ?? 'why is not known'}`
-          : `${group}: ${found}`,
-        meaning: 'If the primary site failed now, moving to the other one could fail or lose data.',
-        commands: [command],
-      },
-    },
-  ]
 }
 
 /** Phases in which clients may find nobody that takes their writes. */

@@ -3,9 +3,9 @@ import type { Config } from '../config/schema.ts'
 import type { Due, Watch } from '../contract/notify.ts'
 import type { Overview } from '../state/overview.ts'
 import { groupIncidents } from './groups.ts'
+import { healthIncidents } from './health.ts'
 import { pingsOf } from './pings.ts'
 import { channelIncidents, type Reasons, runIncidents, waitingIncidents } from './runs.ts'
-import { logIncidents, recordIncidents, repositoryIncidents, sourceIncidents } from './sources.ts'
 import { follow, messagesOf } from './threads.ts'
 
 export interface Seen {
@@ -23,17 +23,14 @@ export function dueNow({ overview, reasons }: Seen, config: Config, before?: Wat
   const incidents = [
     ...waitingIncidents(known),
     ...groupIncidents(known, config, reasons),
-    ...recordIncidents(known, config),
-    ...repositoryIncidents(silent, config),
-    ...logIncidents(known, silent),
-    ...sourceIncidents(known, config, reasons),
+    ...healthIncidents(overview, config, reasons),
     ...runIncidents(known, reasons),
     ...channelIncidents(last.unsent, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
   const followed = follow(
     last,
-    { at, incidents, isUnknown: (id) => unknown.has(id) || (silent.size > 0 && (id === 'records' || id.startsWith('log/'))) },
+    { at, incidents, isUnknown: (id) => unknown.has(id) || (silent.size > 0 && (id === 'records' || /^(log|replica)\//.test(id))) },
     notifications,
   )
   return {

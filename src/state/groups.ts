@@ -67,8 +67,12 @@ export function groupOverviewOf(
   }
 }
 
-/** Undefined where nobody checked it. */
-export const isReady = ({ checked, failedCheck }: GroupOverview): boolean | undefined => (failedCheck ? false : checked?.ready)
+/** Returns undefined if the group was not checked, or not since its last failover or failback. */
+export function isReady(group: GroupOverview): boolean | undefined {
+  const { checked, failedCheck, lastSwitch } = group
+  if (failedCheck) return (failedCheck.endedAt ?? '') < (lastSwitch?.endedAt ?? '') ? undefined : false
+  return sitesOf(group).isChecked ? checked?.ready : undefined
+}
 
 /** The primary and the standby by whatever was seen last: the checks, or a switch after them. */
 export function sitesOf({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {

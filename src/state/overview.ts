@@ -1,35 +1,37 @@
-/** Whether each source can be recovered, to which moment, and what is wrong. Pure. */
-import { seconds } from '../core/duration.ts'
+/** The observed state of sources and of the installation, from which health.ts derives the verdict. Pure. */
 import type { PointSummary } from '../core/records.ts'
-import { span } from '../core/readable.ts'
-import { shellWord } from '../core/shell.ts'
-import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
 import type { CertificateSeen } from './certificates.ts'
 import type { GroupOverview, Waiting } from './groups.ts'
-import { gapsOf, type LogSeen, missedText, missesRpo, standingOf } from './objectives.ts'
+import type { Verdict } from './health.ts'
+import type { KeyCheckSeen } from './key-check.ts'
+import { gapsOf, type LogSeen, standingOf } from './objectives.ts'
+import type { CopiesStatus } from './points.ts'
+import type { QueueSeen } from './queues.ts'
 import type { ScheduleSeen } from './schedules.ts'
 import { type SourceStatus, statusOf } from './source-status.ts'
-
-/** Worst first; `missed` is recoverable, but not within the objectives. */
-export const HEALTHS = ['failing', 'never', 'unverified', 'stale', 'missed', 'recoverable'] as const
-export type Health = (typeof HEALTHS)[number]
 
 /** What happened on a day, the worst of it counts. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
 
 /** What a button starts. */
 export type Remedy =
-  | { type: 'backup'; input: { source: string; prove?: 'full' } }
+  | { type: 'backup'; input: { source: string; verify?: 'full' } }
   | { type: 'verifyRestore'; input: { source: string; recoveryPoint: string } }
 
-export interface SourceOverview extends SourceStatus {
+/** What was observed of one source. */
+export interface SourceFacts extends SourceStatus {
   driver: string
-  health: Health
+  /** The configured maximum age of the newest recovery point, such as `25h`. */
+  freshness?: string
+  /** The repository of the source, then those of its replicas. */
+  repositories?: string[]
+  /** The state of each replica repository that answered. */
+  copies?: CopiesStatus[]
   /** Its repositories do not answer, so that nothing else here says anything. */
   isUnknown?: true
-  /** What is wrong, and a command that mends it or says more; `remedy` is a run that may mend it. */
-  problem?: { text: string; command: string; remedy?: Remedy }
+  /** Workflow ID of the last backup, if it failed. */
+  failedBackup?: string
   /** The newest recovery point whose restore was verified; `at` is the moment that it leads back to. */
   verified?: { id: string; at: string }
   /** Of the newest recovery point, verified or not. */
@@ -47,6 +49,8 @@ export interface SourceOverview extends SourceStatus {
   next?: string
 }
 
+export type SourceOverview = SourceFacts & Verdict
+
 /** What Temporal knows of a run. */
 export interface RunSeen {
   workflowId: string
@@ -57,15 +61,18 @@ export interface RunSeen {
   about?: string
   startedAt: string
   endedAt?: string
-  outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled'
+  outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
 }
 
-export interface Overview {
+/** Everything that the verdict is based on. `at` is the time when the collection began. */
+export interface Observations {
   at: string
-  sources: SourceOverview[]
+  sources: SourceFacts[]
   repositories: RepositoryFill[]
   /** By name, those that do not answer, and why. */
   silent: Record<string, string>
+  /** Repositories whose ID is missing or differs from the configuration. */
+  mismatched?: { repository: string; message: string }[]
   groups: GroupOverview[]
   /** Runs that wait for a person. */
   waiting: Waiting[]
@@ -74,11 +81,21 @@ export interface Overview {
   /** Of the last week, as far as Temporal knows them: those that failed, or lack something. */
   failures: RunSeen[]
   schedules: ScheduleSeen[]
+  queues: QueueSeen[]
+  /** The last key check of all sources, if Temporal has one. */
+  keys?: KeyCheckSeen
   certificates: CertificateSeen[]
-  /** Records that cannot be trusted, repositories that do not answer. */
-  problems: { key: string; message: string }[]
+  /** Records that cannot be trusted. */
+  problems: { key: string; code?: string; message: string }[]
   /** Why nothing is known of runs and schedules. */
   temporal?: string
+  /** True if Temporal was not asked, as with `holdfast status --repo-only`. */
+  isRepositoryOnly?: true
+}
+
+/** The observations with the verdict on the installation and on each source. */
+export interface Overview extends Observations, Verdict {
+  sources: SourceOverview[]
 }
 
 export const DAYS = 91
@@ -98,23 +115,20 @@ export interface Known {
   now: number
 }
 
-export function overviewOf(source: string, known: Known): SourceOverview {
+export function overviewOf(source: string, known: Known): SourceFacts {
   const { driver, freshness, points, runs, next, log, now } = known
   const verified = points.find(({ good }) => good)
   const status = { ...statusOf(source, points, freshness, now), ...standingOf({ ...known, verified }) }
   const own = runs.filter(({ about }) => about === source)
-  const problem = problemOf(status, {
-    ...{ verified, freshness, now, hasLog: log !== undefined },
-    lastBackup: own.find(({ type, endedAt }) => type === 'backup' && endedAt),
-  })
+  const failedBackup = failedBackupOf(own, points[0])
   return {
     ...status,
     driver,
-    health: problem?.health ?? 'recoverable',
-    ...(problem && { problem: problem.shown }),
+    ...(freshness !== undefined && { freshness }),
+    ...(failedBackup !== undefined && { failedBackup }),
     ...(verified && { verified: { id: verified.id, at: verified.createdAt } }),
     ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: durationOf(points[0]) }),
-    ...(log && { logGaps: gapsOf(log) }),
+    ...(log && { logGaps: gapsOf(log), window: { windows: log.windows, gaps: log.gaps } }),
     sizes: points
       .slice(0, SIZES)
       .map(({ sizeBytes }) => sizeBytes)
@@ -126,42 +140,16 @@ export function overviewOf(source: string, known: Known): SourceOverview {
 
 const durationOf = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
-interface Looked {
-  verified: PointSummary | undefined
-  freshness: string | undefined
-  now: number
-  lastBackup: RunSeen | undefined
-  hasLog: boolean
-}
-
-function problemOf(status: SourceStatus, { verified, freshness, now, lastBackup, hasLog }: Looked) {
-  const { source, points, failed = [], newest = 'latest', fresh, ageHours } = status
-  const found = (health: Exclude<Health, 'recoverable'>, text: string, command: string, remedy?: Remedy) => ({
-    health,
-    shown: { text, command, ...(remedy && { remedy }) },
-  })
-  const backUp = { type: 'backup', input: { source } } as const
-  const verify = { type: 'verifyRestore', input: { source, recoveryPoint: newest } } as const
-  if (status.shrink) return found('failing', describeShrink(status.shrink), acceptShrinkCommand(source, status.shrink))
-  if (lastBackup?.outcome === 'failed')
-    return found('failing', 'The last backup failed', `holdfast status --run ${shellWord(lastBackup.workflowId)}`, backUp)
-  if (failed[0] !== undefined)
-    return found('failing', `The verification of ${failed[0]} failed`, `holdfast show ${source} ${failed[0]}`, backUp)
-  if (points === 0) {
-    const first = { type: 'backup', input: { source, verify: 'full' } } as const
-    return found('never', 'It was never backed up', `holdfast backup ${source} --verify full`, first)
-  }
-  if (!verified) return found('unverified', 'No recovery point was ever verified', `holdfast verify ${source} ${newest}`, verify)
-  if (fresh === false)
-    return found('stale', `The newest recovery point is ${span((ageHours ?? 0) * 3600)} old`, `holdfast backup ${source}`, backUp)
-  const lateBy = freshness === undefined ? 0 : now - Date.parse(verified.createdAt) - 7 * 1000 * seconds(freshness)
-  if (lateBy > 0) return found('stale', 'The newest recovery points are not verified', `holdfast verify ${source} ${newest}`, verify)
-  const missed = missedText(status)
-  if (missed === undefined) return undefined
-  if (!missesRpo(status)) return found('missed', missed, `holdfast show ${source} ${verified.id}`)
-  if (hasLog) return found('missed', missed, 'holdfast doctor --only sources')
-  if (verified.id !== newest) return found('missed', missed, `holdfast verify ${source} ${newest}`, verify)
-  return found('missed', missed, `holdfast backup ${source} --verify full`, { type: 'backup', input: { source, prove: 'full' } })
+/**
+ * A failed backup stands until a recovery point is completed after it. A cancelled backup does not clear it.
+ * A backup that was refused because another one was running is cleared when that one completes.
+ */
+function failedBackupOf(runs: readonly RunSeen[], newest: PointSummary | undefined): string | undefined {
+  const [last] = runs
+    .filter(({ type, outcome }) => type === 'backup' && ['success', 'degraded', 'failed'].includes(outcome))
+    .toSorted((a, b) => Date.parse(b.endedAt ?? '') - Date.parse(a.endedAt ?? ''))
+  if (last?.outcome !== 'failed') return undefined
+  return newest && Date.parse(newest.completedAt) > Date.parse(last.endedAt ?? '') ? undefined : last.workflowId
 }
 
 /** In the time zone of the server that shows them. */
@@ -182,7 +170,3 @@ export const lastBackupOf = (runs: readonly RunSeen[], source: string): RunSeen 
   runs.find(({ type, about, endedAt }) => type === 'backup' && about === source && endedAt !== undefined)
 
 const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)
-
-/** Those that need somebody first. */
-export const worstFirst = (sources: readonly SourceOverview[]): SourceOverview[] =>
-  sources.toSorted((a, b) => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health) || (a.source < b.source ? -1 : 1))

@@ -1,45 +1,96 @@
-/** Which schedules ran when they were due. */
-import type { Client, ScheduleSummary } from '@temporalio/client'
+/** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
+import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { lastDue } from '../core/last-due.ts'
+import { parseDates, parseSpan, stateAt } from '../core/windows.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 
 export interface ScheduleSeen {
   /** Like `orders/full`: a source, set or failover group, and what is done. */
   schedule: string
+  /** The sources that the schedule works on. */
+  sources: string[]
+  /** True if the configuration has the schedule and Temporal does not. */
+  isMissing?: true
+  isPaused?: true
+  /** Workflow ID of an unfinished run that made Temporal skip a later run. */
+  blockedBy?: string
   /** When it was due and did not run; absent where it did. */
   missedAt?: string
 }
 
 /** Spread, a busy worker and a server that was restarted make a run late, and are no reason to wake anybody. */
 const GRACE_MS = 3_600_000
+/** A skipped backup is reported as soon as the jitter of its schedule has passed. */
+const BACKUP_GRACE_MS = 60_000
+const BACKUPS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
 /** Of all schedules that the configuration wants; `there` is what Temporal has. */
 export async function lookAtSchedules(
-  { schedule }: Pick<Client, 'schedule'>,
+  client: Pick<Client, 'schedule'>,
   config: Config,
   there: readonly ScheduleSummary[],
   now: number,
 ): Promise<ScheduleSeen[]> {
   const found = new Map(there.map((one) => [one.scheduleId, one]))
-  const dueAt = createDue(now - GRACE_MS)
+  const [dueAt, backupDueAt] = [createDue(now - GRACE_MS), createDue(now - BACKUP_GRACE_MS)]
   return Promise.all(
-    planSchedules(config).map(async (wanted) => {
+    planSchedules(config).map(async (wanted): Promise<ScheduleSeen> => {
+      const seen = { schedule: wanted.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, wanted) }
       const due = dueAt(wanted)
-      const seen = { schedule: wanted.id.slice(SCHEDULE_PREFIX.length) }
-      const one = found.get(wanted.id)
-      if (due === undefined || (one && ranSince(one, due))) return seen
-      // One that was made or changed after that moment was not due then.
-      const { info } = one ? await schedule.getHandle(wanted.id).describe() : {}
-      const changedAt = info?.lastUpdatedAt ?? info?.createdAt
-      return changedAt && changedAt.getTime() > due ? seen : { ...seen, missedAt: new Date(due).toISOString() }
+      const lastDueAt = BACKUPS.includes(wanted.workflowType) ? backupDueAt(wanted) : due
+      const listed = found.get(wanted.id)
+      if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return seen
+      // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
+      const described = await describeSchedule(client, wanted.id)
+      if (!described) return { ...seen, isMissing: true, ...missedAt(due) }
+      const { state, info } = described
+      const running = info.runningActions[0]?.workflow.workflowId
+      const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
+      if (isSkipping && !state.paused && waitsForWindow(config, wanted, lastDueAt)) return seen
+      return {
+        ...seen,
+        ...(state.paused && { isPaused: true }),
+        ...(isSkipping && { blockedBy: running }),
+        ...(wasMissed(described, due) && missedAt(due)),
+      }
     }),
   )
 }
 
-function ranSince({ info }: ScheduleSummary, due: number): boolean {
+const missedAt = (due: number | undefined) => (due === undefined ? {} : { missedAt: new Date(due).toISOString() })
+
+function scheduledSources(config: Config, { input: { source, set } }: DesiredSchedule): string[] {
+  if (set !== undefined) return (config.sets[set]?.sources ?? []).map((member) => (typeof member === 'string' ? member : member.name))
+  return source === undefined ? [] : [source]
+}
+
+async function describeSchedule({ schedule }: Pick<Client, 'schedule'>, id: string): Promise<ScheduleDescription | undefined> {
+  try {
+    return await schedule.getHandle(id).describe()
+  } catch (error) {
+    // By name, because `status --repo-only` must start without loading the Temporal client.
+    if (error instanceof Error && error.name === 'ScheduleNotFoundError') return undefined
+    throw error
+  }
+}
+
+function ranSince({ info }: Pick<ScheduleSummary, 'info'>, due: number | undefined): boolean {
   const last = info.recentActions.at(-1)
-  return last !== undefined && last.takenAt.getTime() >= due
+  return due === undefined || (last !== undefined && last.takenAt.getTime() >= due)
+}
+
+/** A schedule that was created or changed after `due` was not due then. */
+function wasMissed({ info }: ScheduleDescription, due: number | undefined): boolean {
+  return due !== undefined && !ranSince({ info }, due) && (info.lastUpdatedAt ?? info.createdAt).getTime() <= due
+}
+
+/** Outside its backup windows, a source has one waiting run, and the later runs are skipped on purpose. */
+function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSchedule, due: number | undefined): boolean {
+  const windows = sources[input['source'] ?? '']?.windows
+  if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false
+  const { open, closed, timezone } = windows
+  return !stateAt({ open: open.map(parseSpan), closed: closed.map(parseDates), timezone }, new Date(due)).open
 }
 
 /** Most sources share a few calendars. */

@@ -7,8 +7,10 @@ import type { WorkflowResult } from '../contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { type GroupOverview, groupOverviewOf, isEndedSwitch, isReadiness, type LastSwitch, type Waiting, waitingOf } from './groups.ts'
+import { type KeyCheckSeen, lastKeyCheck } from './key-check.ts'
 import { createMemory } from './memory.ts'
 import type { RunSeen } from './overview.ts'
+import { inspectQueues, type QueueSeen } from './queues.ts'
 import { lookAtSchedules, type ScheduleSeen } from './schedules.ts'
 
 /** Runs of Holdfast, but for what only tells of the others each minute. */
@@ -21,6 +23,8 @@ const APART = [TYPES.filter((type) => !FREQUENT.includes(type)), FREQUENT].map(t
 const RUNS = 500
 /** A worker answers a query within moments; where none does, the server would keep the question for long. */
 const ANSWER_MS = 3_000
+/** A server that accepts connections but does not answer counts as unreachable after this time. */
+const DEADLINE_MS = 60_000
 
 function typesQuery(types: readonly string[]): string {
   return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
@@ -42,7 +46,15 @@ export interface Runs {
   /** When each source is backed up next. */
   next: Map<string, string>
   schedules: ScheduleSeen[]
+  queues: QueueSeen[]
+  keys?: KeyCheckSeen
   unreachable?: string
+}
+
+/** The result if Temporal was not asked or did not answer. */
+export function noRuns({ failoverGroups }: Config): Runs {
+  const groups = Object.keys(failoverGroups).map((group) => groupOverviewOf(group, []))
+  return { seen: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
 }
 
 /** Gives a function that looks anew each time. Temporal out of reach is part of the answer: what the repositories say is what matters then. */
@@ -51,16 +63,19 @@ export function createLookAtTemporal(connect: () => Promise<Client>, config: Con
   const reports = createMemory<Partial<LastSwitch>>()
   const names = Object.keys(config.failoverGroups)
 
-  const look = async (now: number): Promise<Runs> => {
-    const client = await connect()
+  const look = async (client: Client, now: number): Promise<Runs> => {
     const { workflow, schedule } = client
     const found = await Promise.all(APART.map((query) => listRuns(client, query, RUNS)))
     const seen = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const ended = await listRuns(client, `${FAILED} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, FAILURES)
-    const failures = ended.filter(({ outcome }) => outcome !== 'cancelled')
+    const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
     const summaries: ScheduleSummary[] = []
     for await (const one of schedule.list()) summaries.push(one)
-    const schedules = await lookAtSchedules(client, config, summaries, now)
+    const [schedules, queues, keys] = await Promise.all([
+      lookAtSchedules(client, config, summaries, now),
+      inspectQueues(client, config, now),
+      lastKeyCheck(client),
+    ])
     const groups = names.map(async (group) => {
       const own = seen.filter(({ about }) => about === group)
       const check = own.find(isReadiness)
@@ -78,6 +93,8 @@ export function createLookAtTemporal(connect: () => Promise<Client>, config: Con
       failures,
       next: nextBackups(summaries),
       schedules,
+      queues,
+      ...(keys && { keys }),
       groups: await Promise.all(groups),
       waiting: await Promise.all(waiting),
     }
@@ -85,12 +102,11 @@ export function createLookAtTemporal(connect: () => Promise<Client>, config: Con
 
   return async (now) => {
     try {
-      return await look(now)
+      const client = await connect()
+      return await client.withDeadline(Date.now() + DEADLINE_MS, () => look(client, now))
     } catch (error) {
       if (error instanceof HoldfastError && error.code !== 'TEMPORAL_UNREACHABLE') throw error
-      const groups = names.map((group) => groupOverviewOf(group, []))
-      const unreachable = error instanceof Error ? error.message : String(error)
-      return { seen: [], failures: [], next: new Map(), schedules: [], groups, waiting: [], unreachable }
+      return { ...noRuns(config), unreachable: error instanceof Error ? error.message : String(error) }
     }
   }
 }
@@ -130,15 +146,17 @@ function seenOf({ workflowId, type, status, startTime, closeTime, typedSearchAtt
 function outcomeOf(status: string, said?: string, phase?: string): RunSeen['outcome'] {
   if (status === 'RUNNING') return said === 'awaiting-operator' || phase === 'approval' ? 'waiting' : 'running'
   if (status === 'COMPLETED') return said === 'degraded' ? 'degraded' : 'success'
+  if (said === 'skipped') return 'skipped'
   return (status === 'FAILED' && said !== 'aborted') || status === 'TIMED_OUT' ? 'failed' : 'cancelled'
 }
 
 /** Ids are `holdfast/<source>/<name>`, as `holdfast apply` makes them. */
 function nextBackups(schedules: readonly ScheduleSummary[]): Map<string, string> {
   const next = new Map<string, string>()
-  for (const { scheduleId, action, info } of schedules) {
+  for (const { scheduleId, action, info, state } of schedules) {
     const [prefix, source] = scheduleId.split('/')
     const at = info.nextActionTimes[0]?.toISOString()
+    if (state.paused) continue
     if (prefix !== 'holdfast' || source === undefined || at === undefined || action?.workflowType !== 'backup') continue
     const before = next.get(source)
     if (before === undefined || at < before) next.set(source, at)

@@ -4,12 +4,24 @@ let events
 let isOver = false
 let asked = 0
 let shown = 0
+let timer
+const refreshIn = (ms) => {
+  clearTimeout(timer)
+  timer = setTimeout(() => document.hidden || isOver || refresh(), ms)
+}
 const refresh = async () => {
   const mine = ++asked
-  const answer = await fetch(location.href).catch(() => undefined)
-  if (!answer || answer.status >= 500) return setTimeout(refresh, 5000)
-  const fresh = new DOMParser().parseFromString(await answer.text(), 'text/html')
-  if (answer.ok) show(mine, fresh)
+  const answer = await fetch(location.href, { signal: AbortSignal.timeout(60_000) }).catch(() => undefined)
+  const text = answer?.ok ? await answer.text().catch(() => undefined) : undefined
+  refreshIn(text === undefined ? 5000 : 60_000)
+  if (text !== undefined) show(mine, new DOMParser().parseFromString(text, 'text/html'))
+  else if (mine > shown) markOutdated()
+}
+// A page that cannot be refreshed must not keep showing an old verdict as current.
+const markOutdated = () => {
+  document.querySelector('main').className = 'outdated'
+  Object.assign(document.querySelector('h1'), { className: 'unknown', textContent: 'This page is out of date: it cannot be refreshed.' })
+  document.title = 'Out of date · Holdfast'
 }
 const show = (mine, fresh) => {
   // An answer that comes late may be older than what stands here.
@@ -25,7 +37,7 @@ const listen = () => {
   events?.close()
   if (document.hidden || isOver) return
   events = new EventSource(address)
-  for (const kind of ['change', 'progress']) events.addEventListener(kind, refresh)
+  for (const kind of ['change', 'progress', 'error']) events.addEventListener(kind, refresh)
   events.addEventListener('end', () => {
     isOver = true
     events.close()
@@ -37,3 +49,4 @@ document.addEventListener('visibilitychange', () => {
   if (!document.hidden) void refresh()
 })
 listen()
+refreshIn(60_000)

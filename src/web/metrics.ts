@@ -1,10 +1,24 @@
 /** The same state for Prometheus, with the names that the alert rules of users have. */
 import { Gauge, Registry } from 'prom-client'
 import { isReady } from '../state/groups.ts'
-import { HEALTHS, type Overview } from '../state/overview.ts'
+import type { Health } from '../state/health.ts'
+import type { Overview } from '../state/overview.ts'
 
 /** One value for each thing that has the label; what is undefined is left out. */
 type Values = readonly (readonly [name: string, value: number | undefined])[]
+
+/** The values of `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
+export const HEALTH_VALUES: Record<Health, number> = {
+  unknown: -1,
+  failing: 0,
+  never: 1,
+  unverified: 2,
+  stale: 3,
+  missed: 4,
+  degraded: 4,
+  recoverable: 5,
+}
+const HEALTH_HELP = '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
 
 export async function metricsOf(overview: Overview): Promise<{ contentType: string; text: string }> {
   const registry = new Registry()
@@ -19,8 +33,13 @@ export async function metricsOf(overview: Overview): Promise<{ contentType: stri
   const ends: Values = overview.certificates.map(({ file, endsAt }) => [file, at(endsAt)])
   gauge('file')('holdfast_certificate_end_timestamp_seconds', 'When a certificate ends that the configuration names', ends)
   const single = (name: string, help: string, value: number) => new Gauge({ name, help, registers: [registry] }).set(value)
+  single('holdfast_health', `Health of the installation: ${HEALTH_HELP}`, HEALTH_VALUES[overview.health])
+  const help = '1 for each reason why the installation is not healthy'
+  const reasons = new Gauge({ name: 'holdfast_health_reason', help, labelNames: ['reason', 'subject'], registers: [registry] })
+  for (const { code, subject = '' } of overview.reasons) reasons.set({ reason: code, subject }, 1)
   single('holdfast_runs_waiting', 'Runs that wait for a person', overview.waiting.length)
-  single('holdfast_problems', 'Records that cannot be trusted, and repositories that do not answer', overview.problems.length)
+  const problems = overview.problems.length + Object.keys(overview.silent).length
+  single('holdfast_problems', 'Records that cannot be trusted, and repositories that do not answer', problems)
   single('holdfast_temporal_up', '1 if Temporal answers, else 0', overview.temporal === undefined ? 1 : 0)
   return { contentType: registry.contentType, text: await registry.metrics() }
 }
@@ -74,8 +93,8 @@ function addSources(add: Add, { sources }: Overview): void {
     'Holes in the archived log: moments in them cannot be recovered',
     of(({ logGaps }) => logGaps),
   )
-  const health: Values = sources.map((source) => [source.source, HEALTHS.indexOf(source.health)])
-  add('holdfast_source_health', '5 recoverable, 4 not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing', health)
+  const health: Values = sources.map((source) => [source.source, HEALTH_VALUES[source.health]])
+  add('holdfast_source_health', HEALTH_HELP, health)
 }
 
 function addRepositories(add: Add, { repositories }: Overview): void {

@@ -5,8 +5,9 @@ import { readTokens } from '../access/tokens.ts'
 import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { createCollect } from '../state/collect.ts'
+import { assessHealth } from '../state/health.ts'
 import type { Overview } from '../state/overview.ts'
-import { createWatched } from '../state/watch.ts'
+import { createWatched, type Watched } from '../state/watch.ts'
 import { createConnection } from '../temporal/connection.ts'
 import { createWebServer, type Tls, type WebParts } from './server.ts'
 
@@ -33,7 +34,7 @@ export async function startPage({ services, config, host = LOOPBACK, port, tls }
   const canAct = config.access.proxy !== undefined || (await readTokens(config.access.tokensFile)).length > 0
   if (!isLoopback(host)) requireSafe(host, { canAct, isEncrypted: tls !== undefined || config.access.proxy !== undefined })
   const client = createConnection(config.temporal)
-  const state = createWatched(createCollect({ config, services, client: client.connected }), EVERY_MS, isWhole)
+  const state = watchOverview(createCollect({ config, services, client: client.connected }))
   // Whoever opens the page first should not wait for the first look.
   state.read().catch(() => {})
   const server = await createWebServer({ state, config, services, client: client.connected }, tls && (await readTls(tls)))
@@ -48,6 +49,12 @@ export async function startPage({ services, config, host = LOOPBACK, port, tls }
     await stop()
     throw refused(error as NodeJS.ErrnoException, host, port)
   }
+}
+
+/** Caches the overview. A reader gets a verdict that accounts for the age of the cached observations. */
+export function watchOverview(collect: () => Promise<Overview>): Watched<Overview> {
+  const cached = createWatched(collect, EVERY_MS, isWhole)
+  return { ...cached, read: async () => assessHealth(await cached.read(), Date.now()) }
 }
 
 export async function servePage(serving: Serving, onReady: (served: Served) => void): Promise<void> {

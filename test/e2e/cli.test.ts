@@ -375,8 +375,8 @@ describe('without Temporal', { timeout: 400_000 }, () => {
   })
 
   it('status still tells of every source, and that Temporal is away; --repo-only asks for nothing else', async () => {
-    const status = await ask<{ sources: { source: string; newest: string }[]; temporal: { code: string } }>(8, 'status')
-    expect(status.temporal.code).toBe('TEMPORAL_UNREACHABLE')
+    const status = await ask<{ sources: { source: string; newest: string }[]; reasons: { code: string }[] }>(8, 'status')
+    expect(status.reasons.map(({ code }) => code)).toContain('temporalUnreachable')
     expect(status.sources).toMatchObject([
       { source: PHYSICAL, newest: taken.at(-1) },
       { source: LOGICAL, newestGood: taken[0] },

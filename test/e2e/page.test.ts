@@ -13,6 +13,8 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { startPage, type Served } from '../../src/web/serve.ts'
+import { connectClient } from '../../src/temporal/connection.ts'
+import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { openServices } from '../../workers/services.ts'
 import { expectAccessible, openBrowser, signIn } from '../support/browser.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
@@ -48,6 +50,8 @@ beforeAll(async () => {
   ] as const)
     tokens[name] = await createToken(config.access.tokensFile, { name, role })
   tokens['bot'] = await createToken(config.access.tokensFile, { name: 'bot', role: 'operator', agent: true })
+  const client = await connectClient(config.temporal)
+  await reconcileSchedules(client, config, { dryRun: false }).finally(() => client.connection.close())
   page = await startPage({ services: openServices(config), config, port: 0 })
 }, 300_000)
 afterAll(async () => {

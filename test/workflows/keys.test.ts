@@ -9,7 +9,7 @@ import { createKeyActivities } from '../../activities/keys.ts'
 import { createProofActivities } from '../../activities/proof.ts'
 import type { Services } from '../../activities/services.ts'
 import { rotationsPrefix } from '../../src/catalog/keys.ts'
-import { lastKeyCheck } from '../../src/cli/key-check.ts'
+import { lastKeyCheck } from '../../src/state/key-check.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
@@ -262,7 +262,7 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
   }
   const failed = await look(next)
   expect(await seen(failed)).toMatchObject({ ok: false })
-  expect(await statusText()).toContain(`For the reason: holdfast status --run ${failed}`)
+  expect(await statusText()).toContain(`could not decrypt some backups\n  next: holdfast status --run ${failed}`)
 
   const one = await look(old, { source: 'settings' })
   const listed = async () => {
@@ -273,7 +273,7 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
   expect(await lastKeyCheck(stage.client)).toMatchObject({ workflowId: failed })
 
   expect(await seen(await look(old))).toMatchObject({ ok: true })
-  expect(await statusText()).not.toContain('KEYS')
+  expect(await statusText()).not.toContain('could not decrypt')
 })
 
 onStage('no key and nothing of an identity file stands in a history', async () => {

@@ -96,6 +96,9 @@ async function start(handle: ScheduleHandle): Promise<string> {
 const look = async (handle: ScheduleHandle): Promise<WorkflowResult<'notify'>> =>
   stage.client.workflow.getHandle(await start(handle)).result() as Promise<WorkflowResult<'notify'>>
 
+/** The paused schedule is an incident too. */
+const sourceThreads = async (handle: ScheduleHandle) => (await look(handle)).threads.filter(({ id }) => id.startsWith('source/'))
+
 /** The first words of what Slack got. */
 const posts = (): string[] => chat.received.map(({ body }) => body.text.split('\n')[0])
 const NEVER = '[P1] orders: it was never backed up'
@@ -141,10 +144,10 @@ test('an incident that is over before its time is never told', async () => {
   const config = configOf('  severities: { P1: { after: 1h } }')
   await stage.play(activitiesOf(config), async () => {
     const handle = await schedule(config)
-    expect((await look(handle)).threads).toHaveLength(1)
+    expect(await sourceThreads(handle)).toHaveLength(1)
     await backUp()
     await look(handle)
-    expect((await look(handle)).threads).toEqual([])
+    expect(await sourceThreads(handle)).toEqual([])
     expect([posts(), mail.mails]).toEqual([[], []])
   })
 })

@@ -1,5 +1,5 @@
 /** Failures of a run, from the same registry as everywhere: a plain Error would only retry the workflow task for ever. */
-import { isCancellation } from '@temporalio/workflow'
+import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import { ActivityFailure, ApplicationFailure, ChildWorkflowFailure, TemporalFailure, TimeoutFailure } from '@temporalio/common'
 import { z } from 'zod'
 import { WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
@@ -93,6 +93,13 @@ export function unanswered(error: unknown, whose: string, host?: string): unknow
 /** Nothing went wrong: somebody stopped it, or it has shown what it would replace and was not told to. */
 const UNHARMED = ['ABORTED', 'CONFIRM_MISMATCH']
 
-export function outcomeOfFailure(error: unknown): 'aborted' | 'failed' {
-  return isCancellation(error) || UNHARMED.includes(rootFailure(error).code) ? 'aborted' : 'failed'
+/** The next backup or scheduled run does this work, so a lock conflict only postpones it. */
+const POSTPONABLE = ['retention', 'copyPoints']
+
+export function outcomeOfFailure(error: unknown): 'aborted' | 'skipped' | 'failed' {
+  const { code } = rootFailure(error)
+  if (isCancellation(error) || UNHARMED.includes(code)) return 'aborted'
+  const { workflowType, parent, searchAttributes } = workflowInfo()
+  const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
+  return code === 'BUSY' && isAutomatic && POSTPONABLE.includes(workflowType) ? 'skipped' : 'failed'
 }

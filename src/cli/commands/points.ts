@@ -40,7 +40,7 @@ export function addPointCommands(program: Command, action: Action): void {
         const shown = points.filter((point) => fits(point, filter))
         context.output.result({ points: shown, total: shown.length, problems, copies }, [
           ...(shown.length === 0 ? ['no recovery points'] : table(shown)),
-          ...copiesLines(copies),
+          ...Object.entries(copies).flatMap(([source, each]) => copiesLines({ source, copies: each })),
           ...problemLines(problems),
         ])
         return problems.length > 0 ? EXIT.degraded : EXIT.ok

@@ -9,7 +9,7 @@ import { isOwnText } from '../../config/secrets.ts'
 import { programsFor } from '../../drivers/postgres-common/programs.ts'
 import { findProgram } from '../../process/find.ts'
 import { ownPrograms } from './own-programs.ts'
-import { queuesOf } from './temporal.ts'
+import { queuesOf } from '../../state/queues.ts'
 import { toolsOf } from './tools.ts'
 
 export interface Outside {

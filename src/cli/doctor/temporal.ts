@@ -1,7 +1,7 @@
 /** Temporal: reachable, knows our search attributes, runs our schedules, and has a worker on every queue. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../../contract/vocabulary.ts'
+import { countWorkers, type Queue, queuesOf } from '../../state/queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { missingAttributes } from '../../runs/attributes.ts'
@@ -42,37 +42,14 @@ async function examineSchedules(client: Client, config: Config, findings: Findin
   findings.say(differing.length === 0, config.temporal.namespace, 'schedules', detail, 'holdfast apply --dry-run, then holdfast apply')
 }
 
-interface Queue {
-  queue: string
-  /** What a worker is started with to serve it. */
-  roles: string
-}
-
-/** Every queue that some run of this configuration needs. */
-export function queuesOf({ sources, failoverGroups }: Config): Queue[] {
-  const all = Object.values(sources)
-  const hosts = [
-    ...all.flatMap(({ host }) => host ?? []),
-    ...Object.values(failoverGroups).flatMap(({ sites }) => Object.values(sites).map(({ host }) => host)),
-  ]
-  return [
-    { queue: CONTROL_QUEUE, roles: 'control' },
-    ...(all.some(({ host }) => host === undefined) ? [{ queue: DATA_QUEUE, roles: 'data' }] : []),
-    ...[...new Set(hosts)].map((host) => ({ queue: hostQueue(host), roles: `host:${host}` })),
-  ]
-}
-
-/** As the protocol numbers it. */
-const ACTIVITIES = 2
-
 async function examineQueue(client: Client, namespace: string, { queue, roles }: Queue, findings: Findings): Promise<void> {
-  const { pollers } = await client.workflowService.describeTaskQueue({ namespace, taskQueue: { name: queue }, taskQueueType: ACTIVITIES })
-  const served = (pollers ?? []).length > 0
+  const workers = await countWorkers(client, namespace, queue)
+  const served = workers > 0
   findings.say(
     served,
     queue,
     'worker',
-    served ? `${pollers.length} running` : 'no worker is running for it',
+    served ? `${workers} running` : 'no worker is running for it',
     `start one: holdfast worker --roles ${roles}`,
   )
 }

@@ -31,10 +31,15 @@ export function addBackupRoutes(server: FastifyInstance, { state, services, conf
   }
   api.get('/api/v1/admin/backup/status', { schema: status }, async ({ query: { source } }) => {
     if (source !== undefined) named('source', config.sources, source)
-    const { at, sources, runs } = await state.read()
+    const { at, health, reasons, sources, runs } = await state.read()
     const backups = runs.filter(({ type }) => type === 'backup')
     const known = sources.filter((one) => source === undefined || one.source === source)
-    return { at, sources: known.map((one) => ({ ...one, lastRun: backups.find(({ about }) => about === one.source) ?? null })) }
+    return {
+      at,
+      health,
+      reasons,
+      sources: known.map((one) => ({ ...one, lastRun: backups.find(({ about }) => about === one.source) ?? null })),
+    }
   })
 
   const list = { tags, summary: 'List recovery points, newest first', querystring: filter }

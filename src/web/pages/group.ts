@@ -2,8 +2,9 @@
 import { html } from 'ghtml'
 import { moment } from '../../core/readable.ts'
 import { runName } from '../../runs/name.ts'
-import { type GroupOverview, sitesOf } from '../../state/groups.ts'
-import type { Health, Overview } from '../../state/overview.ts'
+import { type GroupOverview, isReady, sitesOf } from '../../state/groups.ts'
+import type { Health } from '../../state/health.ts'
+import type { Overview } from '../../state/overview.ts'
 import { eventsAfter } from '../events.ts'
 import { runPagePath } from '../paths.ts'
 import { type Act, choices, field, startForm, tick } from './forms.ts'
@@ -35,9 +36,11 @@ export function groupFigures(group: GroupOverview): string {
 
 /** What the checks found before a switch says nothing any more. */
 export function readinessOf(group: GroupOverview): { health: Health; word: string } {
-  if (group.failedCheck) return { health: 'failing', word: 'The check failed' }
-  if (!sitesOf(group).isChecked) return { health: 'unverified', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
-  return group.checked?.ready ? { health: 'recoverable', word: 'Ready' } : { health: 'failing', word: 'Not ready' }
+  const ready = isReady(group)
+  if (ready === undefined) return { health: 'unknown', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
+  return ready
+    ? { health: 'recoverable', word: 'Ready' }
+    : { health: 'failing', word: group.failedCheck ? 'The check failed' : 'Not ready' }
 }
 
 export const groupBadge = (group: GroupOverview): string => {

@@ -1,6 +1,7 @@
 /** Pieces of pages. What comes from outside is escaped by `html`; `!${…}` takes what is HTML already. */
 import { html } from 'ghtml'
-import { DAYS, type DayState, type Health, type RunSeen, type SourceOverview } from '../../state/overview.ts'
+import type { Health } from '../../state/health.ts'
+import { DAYS, type DayState, type RunSeen, type SourceOverview } from '../../state/overview.ts'
 import { runPagePath } from '../paths.ts'
 import { runName } from '../../runs/name.ts'
 import { moment, plural, bytes, span } from '../../core/readable.ts'
@@ -11,6 +12,8 @@ export const HEALTH_WORDS: Record<Health, string> = {
   unverified: 'Unverified',
   stale: 'Stale',
   missed: 'Objective missed',
+  unknown: 'Unknown',
+  degraded: 'At risk',
   recoverable: 'Recoverable',
 }
 
@@ -77,6 +80,7 @@ const OUTCOME_WORDS: Record<RunSeen['outcome'], string> = {
   degraded: 'done, something is missing',
   failed: 'failed',
   cancelled: 'cancelled',
+  skipped: 'skipped',
 }
 
 export function runRows(runs: readonly RunSeen[], now: number, { label = 'Runs', none = 'Nothing ran lately.' } = {}): string {

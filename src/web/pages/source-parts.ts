@@ -1,6 +1,7 @@
 /** What the first screen and the page of a source both show of it. */
 import { html } from 'ghtml'
 import { bytes, moment, span } from '../../core/readable.ts'
+import type { Reason } from '../../state/health.ts'
 import { missesRpo, missesRto } from '../../state/objectives.ts'
 import type { SourceOverview } from '../../state/overview.ts'
 import { type Act, startForm } from './forms.ts'
@@ -11,12 +12,13 @@ export function sourceFigures(source: SourceOverview, now: number): string {
   const { points, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
   const loss = lossSeconds === undefined ? (points === 0 ? 'everything' : 'unknown') : span(lossSeconds)
   const restore = restoreSeconds === undefined ? 'unknown' : span(restoreSeconds)
+  const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const all = [
     ['Verified up to', verified ? html`<time datetime="${verified.at}">${moment(verified.at)}</time>` : 'nothing verified'],
     ['Would lose at most', beside(loss, rpoSeconds, missesRpo(source))],
     ['Restore takes', beside(restore, rtoSeconds, missesRto(source))],
     ['Size', sizeBytes === undefined ? '–' : bytes(sizeBytes)],
-    ['Next backup', next === undefined ? 'not scheduled' : `in ${span((Date.parse(next) - now) / 1000)}`],
+    ['Next backup', next === undefined ? unscheduled : `in ${span((Date.parse(next) - now) / 1000)}`],
   ] as const
   return figureList(all)
 }
@@ -27,9 +29,12 @@ function beside(value: string, objective: number | undefined, isMissed: boolean)
   return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${span(objective)})</span>`
 }
 
-/** With a button for who may press it, else with the command. */
-export function problemPart({ text, command: said, remedy }: NonNullable<SourceOverview['problem']>, act: Act): string {
-  const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
-  const button = remedy ? startForm(act, remedy.type, label, remedy.input) : ''
-  return html`<div class="problem"><span>${text}.</span> !${button === '' ? command(said) : button}</div>`
+/** One line per reason. The worst has a button if the user may start its remedy; the others show their command. */
+export function reasonParts(reasons: readonly Reason[], act: Act): string[] {
+  return reasons.map(({ text, detail, command: next, remedy }, index) => {
+    const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
+    const button = remedy && index === 0 ? startForm(act, remedy.type, label, remedy.input) : ''
+    const sentence = detail === undefined ? `${text}.` : `${text}: ${detail}`
+    return html`<div class="problem"><span>${sentence}</span> !${button === '' ? command(next) : button}</div>`
+  })
 }

@@ -8,15 +8,15 @@ import { eventsAfter } from '../events.ts'
 import { type Act, startForm } from './forms.ts'
 import { page } from './frame.ts'
 import { badge, calendar, command, DAY_WORDS, runRows, sizeLine } from './parts.ts'
-import { problemPart, sourceFigures } from './source-parts.ts'
+import { reasonParts, sourceFigures } from './source-parts.ts'
 
 const RUNS = 20
 
 export function sourcePage(overview: Overview, source: SourceOverview, act: Act, omissions: readonly Omission[] = []): string {
   const now = Date.parse(overview.at)
-  const { source: name, driver, health, problem, days, points } = source
+  const { source: name, driver, health, reasons, days, points } = source
   const main = html`<h1>${name}</h1><p>!${badge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
-!${problem ? problemPart(problem, act) : ''}!${toDo(source, act)}
+!${reasonParts(reasons, act)}!${toDo(source, act)}
 <section class="card">!${sourceFigures(source, now)}!${sizeLine(source)}</section>!${omissionSection(omissions)}
 <h2>Last three months</h2>!${calendar(days, now)}
 <p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_WORDS[state]} `)}</p>
@@ -35,12 +35,12 @@ function omissionSection(omissions: readonly Omission[]): string {
 }
 
 /** Buttons for who may press them, else the commands. */
-function toDo({ source, newest, problem }: SourceOverview, act: Act): string {
+function toDo({ source, newest, reasons }: SourceOverview, act: Act): string {
   const backUp = startForm(act, 'backup', 'Back up now', { source })
   if (backUp === '')
     return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(command)}</p>`
   const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
   // The problem above has that button already.
-  return html`<div class="actions">!${restore}!${problem?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
+  return html`<div class="actions">!${restore}!${reasons[0]?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
 }

@@ -114,7 +114,7 @@ describe('status', () => {
     await prove('dr', YOUNG, false)
     expect(await run('status', '--repo-only')).toMatchObject({
       code: 3,
-      stdout: expect.stringContaining(`VERIFICATION FAILED orders ${YOUNG} in dr. To copy it again: holdfast copy orders --to dr`),
+      stdout: expect.stringContaining(`orders: the verification of ${YOUNG} in dr failed\n  next: holdfast copy orders --to dr`),
     })
   })
 })

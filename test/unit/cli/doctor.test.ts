@@ -8,7 +8,7 @@ import { collect, type DoctorFinding, report } from '../../../src/cli/doctor/fin
 import { examineRepositories } from '../../../src/cli/doctor/repositories.ts'
 import { examineSources } from '../../../src/cli/doctor/sources.ts'
 import { clockOffset } from '../../../src/cli/doctor/servers.ts'
-import { queuesOf } from '../../../src/cli/doctor/temporal.ts'
+import { queuesOf } from '../../../src/state/queues.ts'
 import { tlsOfPostgres, tlsOfTemporal, tlsOfUrl } from '../../../src/cli/doctor/tls.ts'
 import { examineTools, toolsOf } from '../../../src/cli/doctor/tools.ts'
 import { redisSource } from '../../../src/drivers/redis/config.ts'

@@ -2,6 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { statusLines, windowLines } from '../../../src/cli/status-lines.ts'
 import { statusOf } from '../../../src/state/source-status.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
+import { overviewOf, well } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const point = (hoursAgo: number, good = false, source = 'orders'): PointSummary => {
@@ -28,12 +29,12 @@ describe('how a source stands', () => {
     }
     const status = statusOf('orders', [proved(30, true), proved(4, false)], '25h', NOW)
     expect(status).toMatchObject({ newestGood: 'point-30', fresh: true, failed: ['point-4'] })
-    expect(statusLines([status]).at(-1)).toMatch(/^VERIFICATION FAILED orders point-4\. /)
     expect(statusOf('orders', [proved(30, true), proved(4, false), proved(2, true)], '25h', NOW).failed).toBeUndefined()
   })
 
   it('says loudly what is missing', () => {
-    expect(statusLines([statusOf('orders', [point(26)], '25h', NOW)])[1]).toMatch(/^orders\s+1\s+point-26\s+26\.0 h\s+NONE\s+STALE$/)
+    const { sources } = overviewOf({ sources: [{ ...well, verified: undefined, ...statusOf('orders', [point(26)], '25h', NOW) }] })
+    expect(statusLines(sources)[1]).toMatch(/^orders\s+UNVERIFIED\s+1\s+point-26\s+26\.0 h\s+NONE\s+STALE$/)
   })
 })
 

@@ -2,17 +2,18 @@ import { describe, expect, it } from 'vitest'
 import type { GroupOverview } from '../../../src/state/groups.ts'
 import { groupIncidents } from '../../../src/notify/groups.ts'
 import { dueNow } from '../../../src/notify/look.ts'
-import { failedRuns, runIncidents } from '../../../src/notify/runs.ts'
-import { logIncidents, recordIncidents, sourceIncidents } from '../../../src/notify/sources.ts'
+import { failedRuns } from '../../../src/state/failed-runs.ts'
+import { runIncidents } from '../../../src/notify/runs.ts'
+import { healthIncidents } from '../../../src/notify/health.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf(CHANNELS)
 
 describe('a source that cannot be recovered as promised', () => {
   it('is told with the reason, what it means, the command, the page and its owner', () => {
-    const source = { ...well, health: 'failing', problem: { text: 'The last backup failed', command: 'holdfast status --run x' } } as const
-    const run = runOf('backup')
-    const [incident] = sourceIncidents(
+    const run = runOf('backup', { workflowId: 'x' })
+    const source = { ...well, failedBackup: run.workflowId }
+    const [incident] = healthIncidents(
       overviewOf({ sources: [source], runs: [run] }),
       config,
       new Map([[run.workflowId, 'the disk is full']]),
@@ -21,7 +22,7 @@ describe('a source that cannot be recovered as promised', () => {
       kind: 'failing',
       text: {
         what: 'orders: the last backup failed: the disk is full.',
-        meaning: 'Nobody knows whether it can be restored.',
+        meaning: expect.stringContaining('it could be restored as it was on'),
         commands: ['holdfast status --run x'],
         path: 'sources/orders',
         owner: 'Ana',
@@ -46,7 +47,7 @@ describe('a run that failed', () => {
     const set = runOf('backupSet', { workflowId: 'backupSet/all/x' })
     const child = runOf('verifyRestore', { workflowId: 'backupSet/all/x/orders' })
     expect(failedRuns(overviewOf({ runs: [set, child] }))).toEqual([set])
-    const failing = { ...well, health: 'failing' } as const
+    const failing = { ...well, failed: ['p2'] }
     expect(failedRuns(overviewOf({ sources: [failing], runs: [runOf('verifyRestore'), runOf('backup')] }))).toEqual([])
     expect(failedRuns(overviewOf({ runs: [runOf('verifyRestore')] }))).toHaveLength(1)
   })
@@ -57,26 +58,25 @@ describe('a run that failed', () => {
       { once: true, text: { what: 'no space' } },
     ])
     expect(runIncidents(overviewOf({ runs: [run], at: minutesLater(1440) }), new Map())).toEqual([])
-    expect(runIncidents(overviewOf({ runs: [scheduled('15')], at: minutesLater(1440) }), new Map())).toHaveLength(1)
+    expect(healthIncidents(overviewOf({ runs: [scheduled('15')], at: minutesLater(1440) }), config, new Map())).toHaveLength(1)
   })
 })
 
 describe('records that cannot be trusted', () => {
-  it('are one incident, in which a repository that does not answer is not counted', () => {
-    const problems = ['a', 'b', 'c', 'd', 'hot'].map((key) => ({ key, message: 'bad signature' }))
-    const [incident, ...others] = recordIncidents(overviewOf({ problems }), config)
+  it('are one incident', () => {
+    const problems = ['a', 'b', 'c', 'd'].map((key) => ({ key, message: 'bad signature' }))
+    const [incident, ...others] = healthIncidents(overviewOf({ problems }), config, new Map())
     expect(others).toEqual([])
-    expect(incident?.text.what).toBe('4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more')
+    expect(incident?.text.what).toBe('4 records cannot be trusted: a: bad signature; b: bad signature; c: bad signature; and 1 more.')
   })
 })
 
-it('missing log of a source is told, and a log that cannot be read, unless its repository is silent anyway', () => {
-  const told = (seen: object, silent = new Map<string, string>()) => logIncidents(overviewOf(seen), silent).map(({ text }) => text.what)
-  expect(told({ sources: [{ ...well, logGaps: 2 }] })).toEqual(['The archived log of orders has 2 gaps.'])
-  const unread = { problems: [{ key: 'orders', message: 'no stanza' }] }
-  expect(told(unread)).toEqual(['The archived log of orders cannot be read: no stanza.'])
-  expect(told(unread, new Map([['hot', 'gone']]))).toEqual([])
-  expect(told({ sources: [{ ...well, logGaps: 0 }] })).toEqual([])
+it('missing log of a source is told, and a log that cannot be read', () => {
+  const told = (facts: object) =>
+    healthIncidents(overviewOf({ sources: [{ ...well, ...facts }] }), config, new Map()).map(({ text }) => text.what)
+  expect(told({ logGaps: 2 })).toEqual(['orders: the archived log has 2 gaps.'])
+  expect(told({ windowProblem: 'no stanza' })).toEqual(['orders: the archived log cannot be read: no stanza.'])
+  expect(told({ logGaps: 0 })).toEqual([])
 })
 
 describe('a failover', () => {
@@ -150,20 +150,19 @@ describe('a failover group that is not ready', () => {
   }
   const group: GroupOverview = { group: 'shop', command: 'holdfast readiness shop', checked }
 
+  const told = (seen: GroupOverview, errors = new Map<string, string>()) =>
+    healthIncidents(overviewOf({ groups: [seen] }), config, errors).map(({ text }) => text.what)
+
   it('is told with what fails, or with why nobody knows', () => {
-    const of = (runs: ReturnType<typeof runOf>[], reasons = new Map<string, string>()) =>
-      groupIncidents(overviewOf({ groups: [group], runs }), config, reasons).map(({ text }) => text.what)
-    expect(of([check()])).toEqual(['shop: host answers: west does not'])
-    const failed = check({ outcome: 'failed' })
-    expect(of([failed], new Map([[failed.workflowId, 'no side takes writes']]))).toEqual([
-      'The checks of shop failed: no side takes writes',
+    expect(told(group)).toEqual(['shop is not ready for a failover: host answers: west does not.'])
+    const failedCheck = check({ outcome: 'failed' })
+    expect(told({ ...group, failedCheck }, new Map([[failedCheck.workflowId, 'no side takes writes']]))).toEqual([
+      'shop is not ready for a failover: the checks failed: no side takes writes.',
     ])
   })
 
   it('is not told from checks that are older than a failover', () => {
-    const later = runOf('failover', { about: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: AT })
-    expect(groupIncidents(overviewOf({ groups: [group], runs: [later, check()] }), config, new Map()).map(({ kind }) => kind)).toEqual([
-      'switch',
-    ])
+    const lastSwitch = runOf('failover', { about: 'shop', workflowId: 'failover/shop', outcome: 'cancelled', endedAt: minutesLater(1) })
+    expect(told({ ...group, lastSwitch })).toEqual(['It is unknown whether shop is ready for a failover.'])
   })
 })

@@ -19,7 +19,7 @@ describe('a service that waits for backups', () => {
     expect([look([ended('a')]), look([ended('a')])]).toEqual([['success'], []])
     expect([look([running('b'), ended('a')]), look([running('b'), ended('a')])]).toEqual([['start'], []])
     expect([look([ended('b', { outcome: 'failed' }), ended('a')])]).toEqual([['fail']])
-    expect(look([ended('c'), ended('b')], [{ ...well, health: 'failing' }])).toEqual(['fail'])
+    expect(look([ended('c'), ended('b')], [{ ...well, failed: ['p2'] }])).toEqual(['fail'])
   })
 
   it('hears nothing of backups that ended before anybody watched, and of those that were cancelled', () => {

@@ -3,7 +3,8 @@ import { nothingSeen } from '../../../scripts/sample-page.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
 import type { Message } from '../../../src/contract/notify.ts'
-import type { Overview, RunSeen, SourceOverview } from '../../../src/state/overview.ts'
+import { assessHealth } from '../../../src/state/health.ts'
+import type { Observations, Overview, RunSeen, SourceFacts } from '../../../src/state/overview.ts'
 
 const SITE = '{ host: h, address: a, dataDir: /d, supervisor: { start: [a], stop: [a], mask: [a], unmask: [a] } }'
 
@@ -41,12 +42,11 @@ export const CHANNELS = `
 export const AT = '2026-01-15T12:00:00.000Z'
 export const minutesLater = (minutes: number): string => new Date(Date.parse(AT) + minutes * 60_000).toISOString()
 
-export const well: SourceOverview = { source: 'orders', driver: 'files', points: 3, health: 'recoverable', sizes: [], days: [] }
-export const stale: SourceOverview = {
-  ...well,
-  health: 'stale',
-  problem: { text: 'The newest recovery point is 26 h old', command: 'holdfast backup orders' },
+export const well: SourceFacts = {
+  ...{ source: 'orders', driver: 'files', repositories: ['hot'], points: 3, sizes: [], days: [] },
+  verified: { id: 'p1', at: AT },
 }
+export const stale: SourceFacts = { ...well, fresh: false, ageHours: 26 }
 
 export const runOf = (type: string, more: Partial<RunSeen> = {}): RunSeen => ({
   workflowId: `${type}/orders/2026-01-15T11:50:00.000Z`,
@@ -58,12 +58,8 @@ export const runOf = (type: string, more: Partial<RunSeen> = {}): RunSeen => ({
   ...more,
 })
 
-export const overviewOf = (more: Partial<Overview> = {}): Overview => ({
-  ...nothingSeen(),
-  at: AT,
-  sources: [well],
-  ...more,
-})
+export const overviewOf = (more: Partial<Observations> = {}): Overview =>
+  assessHealth({ ...nothingSeen(), at: AT, sources: [well], ...more })
 
 export const message: Message = {
   channel: 'ops',

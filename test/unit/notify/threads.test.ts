@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
 import type { Due, Watch } from '../../../src/contract/notify.ts'
 import { dueNow } from '../../../src/notify/look.ts'
-import type { Overview } from '../../../src/state/overview.ts'
+import type { Observations } from '../../../src/state/overview.ts'
 import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from './support.ts'
 
 const config = configOf(CHANNELS)
@@ -10,7 +10,7 @@ const waiting = { run: runOf('restore', { outcome: 'waiting' }), text: ['delete 
 
 interface Story {
   /** Looks at the state so many minutes after noon, and sends what is due; a channel in `down` takes nothing. */
-  look(minutes: number, state: Partial<Overview>, how?: { down?: string[]; silent?: [string, string][] }): string[]
+  look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; silent?: [string, string][] }): string[]
   watch(): Watch | undefined
 }
 
@@ -39,12 +39,12 @@ function storyOf(told: Config = config): Story {
   }
 }
 
-const STALE = 'orders: the newest recovery point is 26 h old'
+const STALE = 'orders: the newest recovery point is 1 day 2 h old'
 
 describe('an incident', () => {
   it('is told at once, after 15 minutes or after an hour, as urgent as it is, and each message only once', () => {
     const { look } = storyOf()
-    const never = { ...well, health: 'never', problem: { text: 'It was never backed up', command: 'x' } } as const
+    const never = { ...well, points: 0, verified: undefined }
     expect(look(0, { waiting: [waiting] })).toEqual([
       'mail opened Restore of orders waits for a person',
       'chat opened Restore of orders waits for a person',
@@ -84,15 +84,15 @@ describe('an incident', () => {
     const { look } = storyOf()
     look(0, { sources: [stale] })
     look(15, { sources: [stale] })
-    const older = { ...stale, problem: { text: 'The newest recovery point is 27 h old', command: 'x' } }
+    const older = { ...stale, ageHours: 27 }
     expect(look(60, { sources: [older] })).toEqual([])
-    const failing = { ...stale, health: 'failing', problem: { text: 'The last backup failed', command: 'x' } } as const
+    const failing = { ...stale, failedBackup: 'x' }
     expect(look(61, { sources: [failing], runs: [runOf('backup')] })).toEqual([`mail changed ${STALE}`, `chat changed ${STALE}`])
   })
 
   it('that becomes more urgent is told sooner: the delay of that severity counts from then', () => {
     const { look } = storyOf()
-    const unverified = { ...stale, health: 'unverified' } as const
+    const unverified = { ...well, verified: undefined }
     look(0, { sources: [unverified] })
     expect([30, 44].flatMap((at) => look(at, { sources: [stale] }))).toEqual([])
     expect(look(45, { sources: [stale] })).toHaveLength(2)
@@ -100,9 +100,9 @@ describe('an incident', () => {
 
   it('that becomes less urgent goes on for all who were told of it', () => {
     const { look } = storyOf(configOf(`${CHANNELS}  incidents: { failing: P1 }`))
-    expect(look(0, { sources: [{ ...stale, health: 'failing' }] })).toContain(`pager opened ${STALE}`)
-    expect(look(1, { sources: [stale] })).toContain(`pager changed ${STALE}`)
-    expect(look(2, {})).toContain(`pager ended ${STALE}`)
+    expect(look(0, { sources: [{ ...stale, failedBackup: 'x' }] })).toContain('pager opened orders: the last backup failed')
+    expect(look(1, { sources: [stale] })).toContain('pager changed orders: the last backup failed')
+    expect(look(2, {})).toContain('pager ended orders: the last backup failed')
   })
 
   it('that is a run that somebody started by hand is told once, and not that it is over', () => {
@@ -140,7 +140,7 @@ describe('a repository that does not answer', () => {
     const { look, watch } = storyOf()
     look(0, { sources: [stale] })
     const silent: [string, string][] = [['hot', 'the disk is gone']]
-    const empty = { ...well, points: 0, health: 'never', isUnknown: true } as const
+    const empty = { ...well, points: 0, isUnknown: true } as const
     look(1, { sources: [empty] }, { silent })
     expect(watch()?.threads.map(({ id, endedAt }) => [id, endedAt])).toEqual([
       ['source/orders', undefined],

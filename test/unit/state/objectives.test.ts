@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { objectiveLines } from '../../../src/cli/status-lines.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { sourceIncidents } from '../../../src/notify/sources.ts'
+import { healthIncidents } from '../../../src/notify/health.ts'
 import { type LogSeen, missedText, missesRpo, missesRto, standingOf } from '../../../src/state/objectives.ts'
 import { overviewOf } from '../../../src/state/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
@@ -65,8 +65,9 @@ describe('an objective', () => {
     ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast show orders point-1'],
   ])('that is missed by %s needs somebody, who is told what to do', (_, seen, command) => {
     const source = overviewOf('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
-    expect([source.health, source.problem?.command]).toEqual(['missed', command])
-    const incidents = sourceIncidents(stateOf({ sources: [source] }), configOf('{}'), new Map())
+    const state = stateOf({ sources: [source] })
+    expect([state.sources[0]?.health, state.reasons[0]?.command]).toEqual(['missed', command])
+    const incidents = healthIncidents(state, configOf('{}'), new Map())
     expect(incidents).toMatchObject([{ kind: 'missed', text: { commands: [command] } }])
   })
 })

@@ -1,6 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { type Known, overviewOf, type RunSeen, worstFirst } from '../../../src/state/overview.ts'
+import { worstFirst } from '../../../src/state/health.ts'
+import { type Known, overviewOf, type RunSeen } from '../../../src/state/overview.ts'
+import { overviewOf as assess } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')
 const ago = (hours: number) => new Date(NOW - hours * 3_600_000).toISOString()
@@ -50,9 +52,21 @@ describe('a source', () => {
       known({ points: [point(1, true)], runs: [backup(1, 'success'), backup(2, 'failed')] }),
       undefined,
     ],
+    [
+      'failing',
+      'a failed backup followed by a cancelled one',
+      known({ points: [point(3, true)], runs: [backup(1, 'cancelled'), backup(2, 'failed')] }),
+      'holdfast status --run backup/orders/2',
+    ],
+    [
+      'recoverable',
+      'a backup that was refused while another one ran and succeeded',
+      known({ points: [point(3, true)], runs: [backup(2, 'failed'), { ...backup(3, 'success'), endedAt: ago(1) }] }),
+      undefined,
+    ],
   ])('is %s with %s', (health, _, given, command) => {
-    const source = overviewOf('orders', given)
-    expect([source.health, source.problem?.command]).toEqual([health, command])
+    const [source] = assess({ at: ago(0), sources: [overviewOf('orders', given)] }).sources
+    expect([source?.health, source?.reasons[0]?.command]).toEqual([health, command])
   })
 
   it('can go back to its newest verified recovery point, not to a newer one that is not', () => {
@@ -72,5 +86,5 @@ describe('a source', () => {
 it('those that need somebody come first', () => {
   const of = (source: string, points: PointSummary[]) => overviewOf(source, known({ points: points.map((one) => ({ ...one, source })) }))
   const all = [of('fine', [point(1, true)]), of('old', [point(40, true)]), of('bad', [point(1, false)]), of('also-fine', [point(1, true)])]
-  expect(worstFirst(all).map(({ source }) => source)).toEqual(['bad', 'old', 'also-fine', 'fine'])
+  expect(worstFirst(assess({ at: ago(0), sources: all }).sources).map(({ source }) => source)).toEqual(['bad', 'old', 'also-fine', 'fine'])
 })

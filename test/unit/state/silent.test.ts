@@ -24,10 +24,22 @@ it('a repository that does not answer hides nothing of what the others have', as
   const services = { catalog, repositoryDriver: async () => ({}) }
   const { sources, silent, problems, repositories } = await createCollect({ config, services, client })()
   expect(sources.map(({ source, health, isUnknown = false, points }) => [source, health, isUnknown, points])).toEqual([
-    ['orders', 'failing', true, 0],
+    ['orders', 'unknown', true, 0],
     ['users', 'unverified', false, 1],
   ])
   expect(silent).toEqual({ hot: 'hot is gone' })
-  expect(problems).toEqual([{ key: 'hot', message: 'hot is gone' }])
+  expect(problems).toEqual([])
   expect(repositories.map(({ repository }) => repository)).not.toContain('hot')
+})
+
+it('an empty mount point is reported as the wrong repository, not as a source without backups', async () => {
+  const checkRepositoryId = async () => {
+    throw new HoldfastError('REPOSITORY_MISMATCH', 'it has no repository ID')
+  }
+  const catalog = async (name: string) => ({ ...catalogOn(createMemoryStore()), ...(name === 'hot' && { checkRepositoryId }) })
+  const client = async () => {
+    throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody is there')
+  }
+  const { reasons } = await createCollect({ config: configOf('{}'), services: { catalog, repositoryDriver: async () => ({}) }, client })()
+  expect(reasons.map(({ code }) => code)).toEqual(['repositoryMismatch', 'temporalUnreachable'])
 })

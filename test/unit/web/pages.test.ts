@@ -9,7 +9,7 @@ import { inputOf } from '../../../src/web/actions.ts'
 import { groupPage } from '../../../src/web/pages/group.ts'
 import { restorePage } from '../../../src/web/pages/restore.ts'
 import { runPage } from '../../../src/web/pages/run.ts'
-import { nothingSeen } from '../../../scripts/sample-page.ts'
+import { overviewOf } from '../notify/support.ts'
 
 const EVIL = '<img src=x onerror=alert(1)>'
 const AT = '2026-03-10T12:00:00.000Z'
@@ -69,7 +69,7 @@ it('what runs, groups and repositories say is shown as text', () => {
   const group = { group: EVIL, command: EVIL, lastSwitch: seen }
   const pages = [
     runPage(run, act, `javascript:"${EVIL}`),
-    groupPage({ ...nothingSeen(), groups: [group] }, group, act),
+    groupPage(overviewOf({ groups: [group] }), group, act),
     restorePage({ source: EVIL, driver: EVIL, points: [point], hasParts: true, windowProblem: EVIL }, act),
   ]
   for (const page of pages) expect(page).not.toContain('<img')

@@ -1,11 +1,11 @@
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { type Overview, overviewOf } from '../../../src/state/overview.ts'
+import { type Observations, overviewOf } from '../../../src/state/overview.ts'
 import { nothingSeen, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')
 const EVIL = '<img src=x onerror=alert(1)>'
-let overview: Overview
+let overview: Observations
 let page: SamplePage
 beforeEach(async () => {
   const source = overviewOf('orders', { driver: 'postgres-logical', points: [], runs: [], now: NOW })
@@ -45,7 +45,7 @@ describe('the page', () => {
   })
 
   it('fits into 100 kB with a hundred sources', async () => {
-    const [source] = overview.sources as [Overview['sources'][number]]
+    const [source] = overview.sources as [Observations['sources'][number]]
     const days = source.days.map((_, at) => (at % 9 === 0 ? ('backup' as const) : ('verified' as const)))
     overview.sources = Array.from({ length: 100 }, (_, at) => ({ ...source, source: `service-${at}`, days }))
     expect(Buffer.byteLength((await get('/')).body)).toBeLessThan(100_000)
@@ -53,7 +53,7 @@ describe('the page', () => {
 })
 
 it('the metrics have the names that alert rules ask for', async () => {
-  const [source] = overview.sources as [Overview['sources'][number]]
+  const [source] = overview.sources as [Observations['sources'][number]]
   overview.sources = [{ ...source, newestAt: '2026-03-10T00:00:00.000Z', sizeBytes: 1234 }]
   const { body } = await get('/metrics')
   expect(body).toContain(`backup_last_success_timestamp_seconds{source="orders"} ${Date.parse('2026-03-10T00:00:00Z') / 1000}\n`)

@@ -19,7 +19,3 @@ export async function lastKeyCheck(client: Client): Promise<KeyCheckSeen | undef
   }
   return last
 }
-
-export function keyCheckLines({ workflowId, at, ok }: KeyCheckSeen): string[] {
-  return ok ? [] : [`KEYS: some backups could not be decrypted at ${at}. For the reason: holdfast status --run ${workflowId}`]
-}

@@ -1,0 +1,37 @@
+/** Selects the failed runs that still need attention. Pure. */
+import { SWITCHES } from './groups.ts'
+import type { Observations, RunSeen } from './overview.ts'
+
+/** The state of the source or of the failover group reports these. */
+const TOLD_ELSEWHERE = ['backup', 'evaluateReadiness', ...SWITCHES]
+/** A failure of a run that somebody started by hand is no longer news after a day. */
+const BY_HAND_MS = 86_400_000
+
+/** Returns the newest run of each schedule, and of each kind of manual run, if it failed and no later run made up for it. */
+export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunSeen[] {
+  const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
+  const ids = new Set(runs.map(({ workflowId }) => workflowId))
+  const looked = new Set<string>()
+  const found: RunSeen[] = []
+  for (const run of runs) {
+    const { type, about, workflowId, endedAt, outcome } = run
+    if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || TOLD_ELSEWHERE.includes(type)) continue
+    // A parent says what became of its children.
+    if (ids.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
+    if (looked.has(placeOf(run)) || looked.has(byHand(run))) continue
+    looked.add(placeOf(run))
+    // Failed verifications and key checks have reasons of their own.
+    const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && about !== undefined && unverifiable.has(about))
+    if (outcome !== 'failed' || hasOwnReason) continue
+    if (!isByHand(run) || Date.parse(at) - Date.parse(endedAt) < BY_HAND_MS) found.push(run)
+  }
+  return found
+}
+
+/** Temporal ends the id of a scheduled run with its time. */
+const SCHEDULED = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z$/
+/** Returns false if a schedule started the run. */
+export const isByHand = ({ workflowId }: RunSeen): boolean => !SCHEDULED.test(workflowId)
+const byHand = ({ type, about = 'all' }: RunSeen): string => `${type}/${about}`
+/** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */
+export const placeOf = (run: RunSeen): string => (isByHand(run) ? byHand(run) : run.workflowId.replace(SCHEDULED, ''))

@@ -1,0 +1,126 @@
+/** Feeds the same observations to every surface, and checks that all of them show the same verdict. */
+import { afterAll, beforeAll, expect, it } from 'vitest'
+import { nothingSeen, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
+import { showStatus } from '../../../src/cli/commands/status.ts'
+import type { Output } from '../../../src/cli/output.ts'
+import { dueNow } from '../../../src/notify/look.ts'
+import { assessHealth, type Health, headlineOf, REASONS, type Reason, titleOf } from '../../../src/state/health.ts'
+import type { Observations, Overview, SourceFacts } from '../../../src/state/overview.ts'
+import { HEALTH_VALUES } from '../../../src/web/metrics.ts'
+import { HEALTH_WORDS } from '../../../src/web/pages/parts.ts'
+import { watchOverview } from '../../../src/web/serve.ts'
+import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
+
+type State = Partial<Observations>
+const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
+const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }] })
+const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, capBytes: 9, state }] })
+const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
+const SHRINK = { id: 'p2', at: AT, heldId: 'p1', measure: 'rows', before: 1000, after: 0 }
+const observe = (state: State): Observations => ({ ...nothingSeen(), at: AT, sources: [well], ...state })
+
+/** The reason, the observations, the health of the installation, the health of the source, and the exit code. */
+const CASES: [Reason['code'] | 'none', State, Health, Health | undefined, number][] = [
+  ['none', {}, 'recoverable', 'recoverable', 0],
+  ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
+  ['backupFailed', source({ failedBackup: 'backup/orders/1' }), 'failing', 'failing', 3],
+  ['verificationFailed', source({ failed: ['p2'] }), 'failing', 'failing', 3],
+  ['neverBackedUp', source({ points: 0, verified: undefined }), 'never', 'never', 3],
+  ['neverVerified', source({ verified: undefined }), 'unverified', 'unverified', 3],
+  ['backupStale', source({ fresh: false, ageHours: 30 }), 'stale', 'stale', 3],
+  ['verificationStale', source({ freshness: '1h', verified: { id: 'p1', at: minutesLater(-480) } }), 'stale', 'stale', 3],
+  ['objectiveMissed', source({ lossSeconds: 90, rpoSeconds: 60 }), 'missed', 'missed', 3],
+  ['logUnreadable', source({ windowProblem: 'no stanza' }), 'unknown', 'unknown', 3],
+  ['logGap', source({ logGaps: 2 }), 'degraded', 'degraded', 3],
+  ['replicaMissing', source({ copies: [{ repository: 'dr', points: 0 }] }), 'degraded', 'degraded', 3],
+  ['replicaFailed', source({ copies: [{ repository: 'dr', points: 1, newest: 'p1', failed: ['p1'] }] }), 'degraded', 'degraded', 3],
+  ['repositoryUnreachable', { ...source({ isUnknown: true, points: 0 }), silent: { hot: 'timeout' } }, 'unknown', 'unknown', 8],
+  ['repositoryUnreachable', { ...source({ repositories: ['hot', 'dr'] }), silent: { hot: 'timeout' } }, 'unknown', 'unknown', 3],
+  ['repositoryMismatch', { ...source({ points: 0 }), mismatched: [{ repository: 'hot', message: 'no ID' }] }, 'failing', 'failing', 3],
+  ['repositoryFull', fill('full'), 'failing', 'failing', 3],
+  ['repositoryFilling', fill('warn'), 'degraded', 'degraded', 3],
+  ['recordsUntrusted', { problems: [{ key: 'orders/p3', message: 'bad signature' }] }, 'degraded', 'recoverable', 3],
+  ['keyCheckFailed', { keys: { workflowId: 'checkKeys/1', at: AT, ok: false } }, 'failing', 'recoverable', 3],
+  ['temporalUnreachable', { temporal: 'connection refused' }, 'unknown', 'unknown', 8],
+  ['temporalNotChecked', { isRepositoryOnly: true }, 'unknown', 'unknown', 0],
+  ['workerMissing', { queues: [{ queue: 'holdfast-data', roles: 'data', sources: ['orders'], workers: 0 }] }, 'degraded', 'degraded', 3],
+  ['scheduleMissing', schedule({ isMissing: true }), 'degraded', 'degraded', 3],
+  ['schedulePaused', schedule({ isPaused: true }), 'degraded', 'degraded', 3],
+  ['scheduleBlocked', schedule({ blockedBy: 'backup/orders/1' }), 'degraded', 'degraded', 3],
+  ['scheduleMissed', schedule({ missedAt: AT }), 'degraded', 'degraded', 3],
+  ['runFailed', { runs: [runOf('retention', { workflowId: 'retention/orders/r-2026-01-15T02:00:00Z' })] }, 'degraded', 'degraded', 3],
+  ['groupNotReady', { groups: [{ group: 'shop', command: '', checked }] }, 'degraded', 'recoverable', 3],
+  ['groupNotChecked', { groups: [{ group: 'shop', command: '' }] }, 'unknown', 'recoverable', 3],
+  ['noSources', { sources: [] }, 'unknown', undefined, 3],
+]
+
+let page: SamplePage
+let observed = observe({})
+beforeAll(async () => {
+  page = await openSamplePage(() => observed)
+})
+afterAll(() => page.close())
+
+const headers = { host: 'localhost:8600', accept: 'application/json, text/event-stream' }
+const get = async (url: string) => (await page.server.inject({ url, headers })).body
+const summaryOf = ({ health, sources, reasons }: Overview) => [health, sources[0]?.health, reasons.map(({ code }) => code)]
+
+async function askAgentTool(): Promise<Overview> {
+  const payload = { jsonrpc: '2.0', id: 1, method: 'tools/call', params: { name: 'recovery.status', arguments: {} } }
+  const url = page.server.server.listening ? page.server.listeningOrigin : await page.server.listen({ port: 0, host: '127.0.0.1' })
+  const request = { method: 'POST', headers: { accept: headers.accept, 'content-type': 'application/json' }, body: JSON.stringify(payload) }
+  const body = await (await fetch(`${url}/mcp`, request)).text()
+  return JSON.parse(body.slice(body.indexOf('{'))).result.structuredContent
+}
+
+function runStatus(overview: Overview) {
+  const shown = { json: overview, text: '' }
+  const result = (json: Overview, lines: string[]) => Object.assign(shown, { json, text: lines.join('\n') })
+  const exitCode = showStatus({ output: { result } as unknown as Output }, overview, { window: false })
+  return { ...shown, exitCode }
+}
+
+it.each(CASES)('every surface shows the same verdict for the reason %s', async (code, state, health, sourceHealth, exitCode) => {
+  observed = observe(state)
+  page.state.expire(Date.now() + 1)
+  const overview = await page.state.read()
+  const expected = [health, sourceHealth, code === 'none' ? [] : [code]]
+  const status = runStatus(overview)
+  const [html, metrics] = [await get('/'), await get('/metrics')]
+
+  expect(status.exitCode).toBe(exitCode)
+  expect(summaryOf(status.json)).toEqual(expected)
+  for (const url of ['/api/v1/status', '/api/v1/admin/backup/status']) expect(summaryOf(JSON.parse(await get(url)))).toEqual(expected)
+  expect(summaryOf(await askAgentTool())).toEqual(expected)
+  expect(metrics).toContain(`\nholdfast_health ${HEALTH_VALUES[health]}\n`)
+  expect(html.includes('<h1 class="well">')).toBe(code === 'none')
+  for (const text of [status.text, html]) {
+    expect(text).toContain(headlineOf(overview))
+    expect(text.includes('can be recovered')).toBe(code === 'none')
+    for (const reason of overview.reasons) expect(text.toLowerCase()).toContain(reason.text.toLowerCase())
+  }
+  if (sourceHealth) {
+    expect(status.text).toMatch(new RegExp(`^orders +${sourceHealth} `, 'im'))
+    expect(metrics).toContain(`holdfast_source_health{source="orders"} ${HEALTH_VALUES[sourceHealth]}\n`)
+    for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${sourceHealth}">${HEALTH_WORDS[sourceHealth]}</b>`)
+  }
+  const { threads } = dueNow({ overview, reasons: new Map() }, configOf(CHANNELS)).watch
+  expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(titleOf))
+})
+
+it('has a case for every reason', () => {
+  expect(new Set([...CASES.map(([code]) => code), 'dataOutdated'])).toEqual(new Set(['none', ...Object.keys(REASONS)]))
+})
+
+it('does not show old observations from the cache as recoverable', async () => {
+  const readAfter = (minutes: number) =>
+    watchOverview(async () => assessHealth(observe({ at: new Date(Date.now() - minutes * 60_000).toISOString() }))).read()
+  expect(summaryOf(await readAfter(0))).toEqual(['recoverable', 'recoverable', []])
+  expect(summaryOf(await readAfter(11))).toEqual(['unknown', 'unknown', ['dataOutdated']])
+})
+
+it('ranks a known failure above an unknown state, and exits with 3 for it under --repo-only', () => {
+  const overview = assessHealth(observe({ ...source({ failed: ['p2'] }), isRepositoryOnly: true }))
+  expect(summaryOf(overview)).toEqual(['failing', 'failing', ['verificationFailed', 'temporalNotChecked']])
+  expect(runStatus(overview).exitCode).toBe(3)
+})

@@ -1,0 +1,105 @@
+/** `holdfast status` against a real Temporal server. The repository always has a verified recovery point. */
+import { mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import type { OpenedServices } from '../../src/cli/context.ts'
+import { createProgram } from '../../src/cli/program.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { listRuns } from '../../src/state/temporal.ts'
+import { reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { createGate, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { catchStreams } from '../unit/cli/support.ts'
+
+let stage: Stage
+let dir: string
+let file: string
+const POLL = { timeout: 60_000, interval: 200 }
+
+beforeAll(async () => {
+  ;[stage, dir] = await Promise.all([openStage(), mkdtemp(join(tmpdir(), 'holdfast-health-'))])
+  file = join(dir, 'holdfast.yaml')
+  // Twelve hours from now, so that the schedule does not fire during the test.
+  const calendar = `daily ${new Date(Date.now() + 12 * 3_600_000).toISOString().slice(11, 16)}`
+  const config = {
+    temporal: { address: stage.server.address },
+    repositories: { hot: { type: 'folder', path: dir } },
+    encryption: { recipients: ['age1x'], check: false },
+    signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
+    sources: { orders: { driver: 'files', root: '/etc', repository: 'hot', schedules: { scheduled: { calendar } } } },
+  }
+  await writeFile(file, JSON.stringify(config))
+})
+afterAll(async () => {
+  await stage?.close()
+  await rm(dir, { recursive: true, force: true })
+})
+
+const createdAt = new Date().toISOString()
+const point = { source: 'orders', id: POINT, createdAt, completedAt: createdAt, good: true, sizeBytes: 1, storedBytes: 1 }
+const services = {
+  catalog: async () => ({
+    survey: async () => ({ points: [point], problems: [] }),
+    proofsOf: async () => [],
+    checkRepositoryId: async () => {},
+  }),
+  repositoryDriver: async () => ({}),
+  close: async () => {},
+} as unknown as OpenedServices
+
+/** The exit code, followed by the codes of the reasons. */
+async function status(): Promise<(string | number)[]> {
+  const streams = catchStreams()
+  const unused = async () => {}
+  const program = createProgram({ serve: unused, dev: unused, openServices: () => services }, streams)
+  const exitCode = await program.run(['--config', file, '--json', 'status'])
+  const { reasons = [] } = JSON.parse(streams.stdout) as { reasons?: { code: string }[] }
+  return [exitCode, ...reasons.map(({ code }) => code)]
+}
+
+const execute = (type: string, workflowId: string, input: object = {}) =>
+  stage.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders', ...input }] })
+const outcomeOf = async (workflowId: string) => (await listRuns(stage.client, `WorkflowId = '${workflowId}'`, 1))[0]?.outcome
+
+test('status exits with 0 only if workers run and the schedules exist and are not paused', async () => {
+  expect(await status()).toEqual([3, 'workerMissing', 'workerMissing', 'scheduleMissing'])
+  await stage.play(sourceFakes(), async () => {
+    await expect.poll(status, POLL).toEqual([3, 'scheduleMissing'])
+    await reconcileSchedules(stage.client, await loadConfig(file), { dryRun: false })
+    expect(await status()).toEqual([0])
+    const schedule = stage.client.schedule.getHandle('holdfast/orders/scheduled')
+    await schedule.pause()
+    await expect.poll(status, POLL).toEqual([3, 'schedulePaused'])
+    await schedule.unpause()
+    await expect.poll(status, POLL).toEqual([0])
+  })
+})
+
+test('status exits with 3 after a failed backup, until a backup succeeds', async () => {
+  const checksum = async () => {
+    throw refused('INTEGRITY', 'the checksum differs')
+  }
+  await stage.play(sourceFakes({ checksum }), () => expect(execute('backup', 'failing')).rejects.toThrow())
+  await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
+  await stage.play(sourceFakes(), () => execute('backup', 'succeeding'))
+  await expect.poll(status, POLL).toEqual([0])
+})
+
+test('the safety backup of a restore does not start retention', async () => {
+  await stage.play(sourceFakes(), () => execute('backup', 'safety', { kind: 'pre_restore' }))
+  await expect(stage.client.workflow.getHandle('safety/retention').describe()).rejects.toThrow(/not found/)
+})
+
+test('retention that another run postpones is shown as skipped, not as failed', async () => {
+  const gate = createGate()
+  await stage.play(sourceFakes({ proveRestore: gate.wait(sourceFakes()['proveRestore'] as never) }), async () => {
+    const verification = execute('verifyRestore', 'verification')
+    await gate.reached()
+    await execute('backup', 'concurrent')
+    gate.open()
+    await verification
+  })
+  await expect.poll(() => outcomeOf('concurrent/retention'), POLL).toMatch(/^(skipped|failed)$/)
+  expect(await outcomeOf('concurrent/retention')).toBe('skipped')
+})
