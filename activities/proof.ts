@@ -10,7 +10,7 @@ import type { Store } from '../src/storage/store.ts'
 import { withProgress, type RunningContext } from './context.ts'
 import { createFindPoint } from './find-point.ts'
 import { lookAt, refuseEmpty } from './look.ts'
-import { createDamageRecord, recordOnce } from './record-proof.ts'
+import { recordOnce } from './record-proof.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 import { createThaw } from './thaw.ts'
 
@@ -29,7 +29,6 @@ export function createProofActivities(services: Services) {
   return {
     ...createFindPoint(services),
     ...createThaw(services),
-    ...createDamageRecord(services),
 
     async proveRestore(input: ProofInput): Promise<VerificationResult> {
       return withProgress(async (context) => {
@@ -57,7 +56,7 @@ export function createProofActivities(services: Services) {
           runId: input.runId,
         }
         await context.requireCurrent()
-        await recordOnce(catalog, proof)
+        const writeError = await recordOnce(catalog, proof)
         return {
           ok: proof.ok,
           source: input.source,
@@ -68,6 +67,7 @@ export function createProofActivities(services: Services) {
           passed: assertions.length - failures.length,
           failures: failures.slice(0, 20),
           ...kept,
+          ...(writeError && { notRecorded: { code: writeError.code, message: writeError.message } }),
         }
       })
     },

@@ -1,35 +1,62 @@
-/** Verifications as they are written into the catalogue, and restores that failed for a fault of their recovery point. */
+/** Records the result of a verification, and marks a recovery point as failed if a restore found it damaged. */
 import { hostname } from 'node:os'
 import type { Catalog } from '../src/catalog/catalog.ts'
-import type { HoldfastError } from '../src/core/errors.ts'
+import { writeIfPossible } from '../src/catalog/records.ts'
+import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import type { Manifest, Proof } from '../src/core/records.ts'
-import { withProgress } from './context.ts'
+import type { RunningContext } from './context.ts'
 import { openSource, type Services } from './services.ts'
 
 interface FailedRestore {
-  source: string
-  id: string
+  manifest: Manifest
+  /** The replica repository that was read, if it was not the repository of the source. */
   repository?: string | undefined
-  /** What the restore found. */
-  problem: string
-  workflowId: string
-  runId: string
+  /** `plain`: the whole recovery point to a new instance, as a verification restores it. `point-in-time`: as a base backup. */
+  kind: 'plain' | 'point-in-time' | 'other'
 }
 
-export function createDamageRecord(services: Services) {
-  return {
-    /** For the next restore, which then takes another copy, and for the next copy run, which replaces this one. */
-    recordDamage: (failed: FailedRestore): Promise<void> => withProgress(() => recordFailedRestore(services, failed, 'read')),
-  }
+/**
+ * Marks a recovery point as failed if the error of a restore is certainly its fault. The next restore then skips it, and the next
+ * copy run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not recorded.
+ * This is the only place where a restore records damage.
+ *
+ * @returns The error to throw. Its message says so if the mark could not be written.
+ */
+export async function blamePoint(services: Services, context: RunningContext, error: unknown, restore: FailedRestore): Promise<unknown> {
+  if (!(error instanceof HoldfastError)) return error
+  const { manifest, kind } = restore
+  const isDamaged = isDamageOf(manifest, error)
+  if (!isDamaged && !(kind === 'plain' && error.details['isDataAtFault'] === true)) return error
+  const { source, id } = manifest
+  const { code, object, details } = error
+  const list = `holdfast list ${source}`
+  // Point-in-time recovery selects its base backup by time, even if that backup is marked as failed.
+  const retry =
+    kind === 'point-in-time'
+      ? `Restore another recovery point from: ${list}`
+      : `Restore again without naming a recovery point, or choose one from: ${list}`
+  const { message, next } = await recordFailure(services, context, restore, isDamaged ? 'read' : 'restore', error.message).then(
+    () => ({ message: error.message, next: `${id} is now marked as failed. ${retry}` }),
+    (cause) => ({
+      message: `${error.message} (${id} could not be marked as failed: ${messageOf(cause)})`,
+      next: `name another recovery point from: ${list}`,
+    }),
+  )
+  return new HoldfastError(code, message, { ...(object !== undefined && { object }), details, next, retryable: false, cause: error })
 }
 
-/** It counts as a failed verification, until one of this `depth` or a deeper one passes. */
-export async function recordFailedRestore(services: Services, failed: FailedRestore, depth: 'read' | 'restore'): Promise<void> {
-  const { source, id, repository, problem, workflowId, runId } = failed
+/** The record counts as a failed verification, until one of this `depth` or a deeper one passes. */
+async function recordFailure(
+  services: Services,
+  { workflowId, runId }: RunningContext,
+  { manifest: { source, id }, repository }: FailedRestore,
+  depth: 'read' | 'restore',
+  problem: string,
+): Promise<void> {
   const { catalog } = await openSource(services, source, repository)
   const { digest } = await catalog.readManifest(source, id)
   const at = new Date().toISOString()
-  await recordOnce(catalog, {
+  const writeError = await recordOnce(catalog, {
     format: 'holdfast/v1',
     type: 'proof',
     source,
@@ -45,14 +72,21 @@ export async function recordFailedRestore(services: Services, failed: FailedRest
     workflowId,
     runId,
   })
+  if (writeError) throw writeError
 }
 
 /** A stored object of this recovery point is certainly not what was written. INTEGRITY alone may also mean a key or a live server. */
-export const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
+const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
 
-/** A try that was killed after it recorded its proof records no second one of the same run. */
-export async function recordOnce(catalog: Catalog, proof: Proof): Promise<void> {
+/**
+ * Appends a verification record. Idempotent: a retried attempt does not add a second record for the same run.
+ *
+ * @returns The error if the record could not be written, otherwise undefined.
+ * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
+ */
+export async function recordOnce(catalog: Catalog, proof: Proof): Promise<HoldfastError | undefined> {
   const before = await catalog.proofsOf(proof.source, proof.id)
-  if (!before.some((one) => one.runId === proof.runId && one.depth === proof.depth && one.ok === proof.ok)) await catalog.appendProof(proof)
+  if (before.some((one) => one.runId === proof.runId && one.depth === proof.depth && one.ok === proof.ok)) return undefined
+  return (await writeIfPossible(() => catalog.appendProof(proof))).error
 }

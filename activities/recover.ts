@@ -9,6 +9,7 @@ import { type Base, type BaseWish, findBase } from './find-base.ts'
 import type { InPlace } from './in-places.ts'
 import { destroyInstances, instanceDir, instanceFolders, withOwnInstance } from './instances.ts'
 import { hostsOfSource } from './placement.ts'
+import { blamePoint } from './record-proof.ts'
 import { openSource, repositoryOf, type Services } from './services.ts'
 
 interface RecoverInput {
@@ -49,11 +50,15 @@ export function createRecoverActivities(services: Services) {
           signal: context.signal,
         })
         return withOwnInstance(context, driver, { dir, instance: input.instance }, async (own) => {
-          const restored = await driver.restore(context, manifest, artifacts, {
-            dir: own.dir,
-            to: { timeline: base.timeline, ...target },
-            promote: input.into === 'beside',
-          })
+          const restored = await driver
+            .restore(context, manifest, artifacts, {
+              dir: own.dir,
+              to: { timeline: base.timeline, ...target },
+              promote: input.into === 'beside',
+            })
+            .catch(async (error: unknown) => {
+              throw await blamePoint(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
+            })
           if (!restored.stoppedAt)
             throw new HoldfastError(
               'TARGET_NOT_REACHED',

@@ -2,7 +2,7 @@
 import { withOmissions } from '../src/drivers/common/confirm.ts'
 import { isPostgres, type SourceConfig } from '../src/config/schema.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
-import { HoldfastError, messageOf } from '../src/core/errors.ts'
+import { HoldfastError } from '../src/core/errors.ts'
 import type { Manifest } from '../src/core/records.ts'
 import type { ArtifactSource, RestoreChoice, SourceDriver, Swapped } from '../src/drivers/driver.ts'
 import { createSource } from '../src/pipeline/read.ts'
@@ -12,7 +12,7 @@ import { offerTables } from './copy-back.ts'
 import { switchWal } from './find-base.ts'
 import { instanceDir, withOwnInstance } from './instances.ts'
 import { refuseOwnDatabase } from './own-database.ts'
-import { isDamageOf, recordFailedRestore } from './record-proof.ts'
+import { blamePoint } from './record-proof.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 
 interface Point {
@@ -106,8 +106,8 @@ export function createRestoreActivities(services: Services) {
           await context.requireCurrent()
           return { source, id, target, instance, ...made }
         } catch (error) {
-          const isLikeVerification = target === 'beside' && Object.keys(choice).length === 0
-          throw await blamePoint(services, context, error, { manifest, repository, isLikeVerification })
+          const kind = target === 'beside' && Object.keys(choice).length === 0 ? 'plain' : 'other'
+          throw await blamePoint(services, context, error, { manifest, repository, kind })
         }
       })
     },
@@ -162,29 +162,6 @@ async function restoreBeside(services: Services, context: RunningContext, beside
       ...{ ...(notes && { notes }), ...(warnings.length > 0 && { warnings }) },
     }
   })
-}
-
-/**
- * Records a failure that is certainly the recovery point's, so that the next restore passes over it. Retention then no longer
- * counts on it, so nothing is recorded that a live server, a chosen moment or the worker may have caused. Gives the error to throw.
- */
-async function blamePoint(
-  services: Services,
-  { workflowId, runId }: RunningContext,
-  error: unknown,
-  { manifest, repository, isLikeVerification }: Pick<Point, 'repository'> & { manifest: Manifest; isLikeVerification: boolean },
-): Promise<unknown> {
-  if (!(error instanceof HoldfastError)) return error
-  const isDamaged = isDamageOf(manifest, error)
-  if (!isDamaged && !(isLikeVerification && error.details['isDataAtFault'] === true)) return error
-  const { source, id } = manifest
-  const { code, message, object, details } = error
-  const failed = { source, id, repository, problem: message, workflowId, runId }
-  const next = await recordFailedRestore(services, failed, isDamaged ? 'read' : 'restore').then(
-    () => `${id} is now marked as failed. Restore again without naming a recovery point, or choose one from: holdfast list ${source}`,
-    (cause) => `${id} could not be marked as failed (${messageOf(cause)}). Name another recovery point from: holdfast list ${source}`,
-  )
-  return new HoldfastError(code, message, { ...(object !== undefined && { object }), details, next, retryable: false, cause: error })
 }
 
 const withoutProjections = (around: Surroundings | undefined): Surroundings | undefined => around && { ...around, projections: [] }

@@ -3,12 +3,13 @@ import { tmpdir } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { currentHost, groupOfSource, primarySite, repositoryHost, sideAt, sourceAt } from '../activities/placement.ts'
 import { type RepositoryDriver, type Services, sourceOf } from '../activities/services.ts'
-import { type Catalog, createCatalog } from '../src/catalog/catalog.ts'
-import { createVerifier } from '../src/catalog/signing.ts'
+import { createCatalog } from '../src/catalog/catalog.ts'
+import { createVerifier, type Signer } from '../src/catalog/signing.ts'
 import { named } from '../src/config/named.ts'
 import { type Config, isPostgres, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { openSigner } from '../src/config/signer.ts'
+import { HoldfastError } from '../src/core/errors.ts'
 import type { DriverWiring, SourceDriver } from '../src/drivers/driver.ts'
 import { formatConnection, parseConnection } from '../src/drivers/postgres-common/connect.ts'
 import { DRIVERS } from '../src/drivers/registry.ts'
@@ -28,7 +29,7 @@ export const createServices = (config: Config, client: Client): WiredServices =>
 
 function wire(config: Config): Omit<WiredServices, 'client'> {
   const stores = new Map<string, Promise<Store>>()
-  const catalogs = new Map<string, Promise<Catalog>>()
+  const signers = new Map<string, Promise<Signer | undefined>>()
   const once = <T>(cache: Map<string, Promise<T>>, key: string, make: () => Promise<T>): Promise<T> => {
     const found = cache.get(key)
     if (found) return found
@@ -39,10 +40,22 @@ function wire(config: Config): Omit<WiredServices, 'client'> {
   }
   const store = (repository: string) =>
     once(stores, repository, async () => openStore(repository, named('repository', config.repositories, repository)))
+  // Reading needs no private key, so an unusable key fails only the writes. A failure is not cached: the next call loads the key again.
+  const signingKey = () =>
+    once(signers, config.signing.keyId, () => openSigner(config.signing)).then(
+      (signer) => ({ signer }),
+      (error: unknown) => {
+        if (error instanceof HoldfastError) return { signerError: error }
+        throw error
+      },
+    )
   return {
     config,
     store,
-    catalog: (repository) => once(catalogs, repository, () => openCatalog(config, store(repository))),
+    async catalog(repository) {
+      const key = await signingKey()
+      return createCatalog({ store: await store(repository), ...key, verifier: createVerifier(config.signing.publicKeys) })
+    },
     driver: (source, host) => createDriver(config, source, host),
     repositoryDriver: (source, host) => createRepositoryDriver(config, source, host),
     liveConnection: (source) => connectionOf(config, source),
@@ -52,11 +65,6 @@ function wire(config: Config): Omit<WiredServices, 'client'> {
       for (const open of stores.values()) (await open).close()
     },
   }
-}
-
-export async function openCatalog(config: Config, store: Promise<Store>): Promise<Catalog> {
-  const [signer, opened] = await Promise.all([openSigner(config.signing), store])
-  return createCatalog({ store: opened, signer, verifier: createVerifier(config.signing.publicKeys) })
 }
 
 /** Where the source is of a pair, on the side of that host; without one, on the side that is primary now. */

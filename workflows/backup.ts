@@ -13,7 +13,7 @@ import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { cleanupOf, compensation, control, dataOn, undoOn } from './lib/options.ts'
 import { listPruned } from './lib/pruned.ts'
-import { recorded } from './lib/record.ts'
+import { recorded, warnIfNotRecorded } from './lib/record.ts'
 import { createSaga } from './lib/saga.ts'
 import { createView, type View } from './lib/view.ts'
 import { inWindow } from './lib/windows.ts'
@@ -136,6 +136,7 @@ async function follow(
     try {
       const proof = await runChild('verifyRestore', 'proof', { source: input.source, recoveryPoint: result.id, depth: input.verify })
       result.proof = { ok: proof.ok, depth: proof.depth }
+      result.warnings.push(...warnIfNotRecorded(proof))
     } catch (error) {
       if (isCancellation(error)) throw error
       result.proof = { ok: false, depth: input.verify }

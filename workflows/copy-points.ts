@@ -10,7 +10,7 @@ import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { control, dataOn } from './lib/options.ts'
 import { listPruned } from './lib/pruned.ts'
-import { recorded } from './lib/record.ts'
+import { recorded, warnIfNotRecorded } from './lib/record.ts'
 import { type ArchivedPoint, awaitReadable } from './lib/thaw.ts'
 import { createView, type View } from './lib/view.ts'
 
@@ -155,7 +155,8 @@ async function bringLogs({ source, target: { to }, host }: Way, made: CopiesMade
 /** A proof that failed stands there: the next run brings the point again. */
 async function prove({ source, target: { to, verify } }: Way, id: string, warn: (what: string) => void): Promise<boolean> {
   try {
-    await runChild('verifyRestore', `${to}/${id}`, { source, recoveryPoint: id, depth: verify, repository: to })
+    const result = await runChild('verifyRestore', `${to}/${id}`, { source, recoveryPoint: id, depth: verify, repository: to })
+    for (const warning of warnIfNotRecorded(result)) warn(warning)
     return true
   } catch (error) {
     if (isCancellation(error)) throw error

@@ -75,13 +75,7 @@ async function fromPlaces(
   if (archived !== undefined) await requireReadable({ source, id: base.id, ...first, archived }, true)
   let looks = 0
   const { result, place, warnings } = await wherever(
-    {
-      source,
-      id: base.id,
-      place: first,
-      fixed: named !== undefined,
-      reads: true,
-    },
+    { source, id: base.id, place: first, fixed: named !== undefined },
     // A name of its own for each: what is frozen in the first takes nothing down that is made from the next.
     (at) => run(`${instance}${looks++ || ''}`, { base, ...at }),
   )

@@ -1,5 +1,5 @@
 /** A recovery point brought back: verified first, a safety backup of what it replaces, restored aside, asserted, swapped in one transaction. */
-import { type ActivityInterfaceFor, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { type ActivityInterfaceFor, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities, Resolved } from '../activities/backup.ts'
 import type { ProofActivities } from '../activities/proof.ts'
 import type { RecoverActivities } from '../activities/recover.ts'
@@ -8,12 +8,13 @@ import type { RestoreChoice, RestoreInput } from '../src/contract/inputs.ts'
 import type { Ended } from '../src/contract/messages.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { restoreInPlace } from '../src/core/commands.ts'
+import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
 import { runChild } from './lib/child.ts'
-import { confirmedBy, failure, parseInput } from './lib/failure.ts'
+import { confirmedBy, failure, parseInput, partsOf } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { cleanupOf, control, dataOn, undoOn } from './lib/options.ts'
 import { type Place, wherever } from './lib/places.ts'
-import { recorded } from './lib/record.ts'
+import { recorded, warnIfNotRecorded } from './lib/record.ts'
 import { lookAtOther } from './lib/other-side.ts'
 import { createSaga, type Saga, undoing } from './lib/saga.ts'
 import { askAfterwards, rebuildProjections, stopApplications } from './lib/surroundings.ts'
@@ -121,7 +122,7 @@ async function stage(wanted: Wanted, first: Place, fixed: boolean, { heavy, undo
       : undo.discardInstance({ source, instance: made.instance })
   saga.undoBy(target === 'live' ? 'removeAside' : 'discardInstance', remove)
   let tries = 0
-  const { result, place, warnings } = await wherever({ source, id, place: first, fixed, reads: true }, async (at) => {
+  const { result, place, warnings } = await wherever({ source, id, place: first, fixed }, async (at) => {
     if (tries > 0) {
       // The repository before this one may not even give the manifest that the removal needs.
       made = { ...at, instance: made.instance }
@@ -173,7 +174,17 @@ async function findPoint(input: ReturnType<typeof parseInput<'restore'>>, heavy:
     ({ ok, failures }) => (ok ? undefined : failures.join('; ')),
   )
   if (!listed.result.ok) throw failure('INTEGRITY', `Cannot restore ${id}: ${listed.result.failures.join('; ')}`, { object: id })
-  const said = [...(instead === undefined ? [] : [instead]), ...warnings, ...checked.warnings, ...listed.warnings]
+  const said = [
+    ...(instead === undefined ? [] : [instead]),
+    ...warnings,
+    ...checked.warnings,
+    ...listed.warnings,
+    ...warnIfNotRecorded(listed.result),
+  ]
+  const { notRecorded } = listed.result
+  // The safety backup goes to the same repository as that record. Refusing here keeps the dependent applications running.
+  if (notRecorded && listed.place.repository === undefined && target === 'live' && input.safetyBackup)
+    throw safetyBackupFailed(input, id, notRecorded)
   return { id, place: listed.place, ready: checked.result, warnings: said }
 }
 
@@ -191,16 +202,31 @@ function choiceOf({ parts, tables, into, mode, to, toSequence }: RestoreInput): 
 }
 
 /** What is about to be replaced, as a recovery point of its own. */
-async function safetyBackup(
-  { source, requestedBy }: Pick<RestoreInput, 'source' | 'requestedBy'>,
-  id: string,
-  view: View,
-): Promise<string> {
+async function safetyBackup(input: ReturnType<typeof parseInput<'restore'>>, id: string, view: View): Promise<string> {
+  const { source, requestedBy } = input
   view.phase('safety backup')
-  const taken = await runChild('backup', 'safety', {
-    source,
-    kind: 'pre_restore',
-    description: `before the restore of ${id} by ${requestedBy}`,
-  })
-  return taken.id
+  try {
+    const description = `before the restore of ${id} by ${requestedBy}`
+    return (await runChild('backup', 'safety', { source, kind: 'pre_restore', description })).id
+  } catch (error) {
+    throw isCancellation(error) ? error : safetyBackupFailed(input, id, partsOf(error))
+  }
+}
+
+/** Keeps the code of the cause, and offers the same restore without a safety backup. */
+function safetyBackupFailed(
+  input: ReturnType<typeof parseInput<'restore'>>,
+  id: string,
+  cause: { code: string; message: string; next?: string | undefined },
+): Error {
+  const code = cause.code in ERRORS ? (cause.code as ErrorCode) : 'PROCESS_FAILED'
+  const command = restoreInPlace({ ...input, recoveryPoint: id, safetyBackup: false })
+  return failure(
+    code,
+    `Cannot restore ${input.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.message}`,
+    {
+      object: input.source,
+      next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,
+    },
+  )
 }

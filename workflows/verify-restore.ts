@@ -10,7 +10,7 @@ import type { Ended } from '../src/contract/messages.ts'
 import { failure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
 import { control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
+import { recorded, warnIfNotRecorded } from './lib/record.ts'
 import { type Place, type Whereabouts, wherever } from './lib/places.ts'
 import { type ArchivedPoint, requireReadable, whenReadable } from './lib/thaw.ts'
 import { createView, type View } from './lib/view.ts'
@@ -39,7 +39,8 @@ export async function verifyRestore(given: VerifyRestoreInput): Promise<Verifica
 /** The notes name the objects that did not come back; a check knows only that a digest differs. */
 function verificationFailed(source: string, proof: VerificationResult) {
   const { id, failures, notes = [], kept, instance } = proof
-  return failure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${[...notes.slice(0, 20), ...failures].join('; ')}`, {
+  const problems = [...notes.slice(0, 20), ...failures, ...warnIfNotRecorded(proof)]
+  return failure('VERIFY_FAILED', `The verification of ${source} ${id} failed: ${problems.join('; ')}`, {
     object: id,
     details: { proof },
     ...(kept && {
@@ -73,7 +74,7 @@ async function prove(input: Input, view: View, pinned?: ArchivedPoint): Promise<
   const at: Whereabouts = { source, id, place: repository === undefined ? {} : { repository }, fixed: input.repository !== undefined }
   const { result, place, warnings } = await wherever(at, (there) => deepLook((to) => look(there, to), depth), damage)
   view.step('proveRestore', result.ok ? 'done' : 'failed', `${result.passed} of ${result.assertions} assertions`)
-  const said = [...(instead === undefined ? [] : [instead]), ...warnings]
+  const said = [...(instead === undefined ? [] : [instead]), ...warnings, ...warnIfNotRecorded(result)]
   return { ...result, ...place, ...(said.length > 0 && { warnings: said }) }
 }
 

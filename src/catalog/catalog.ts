@@ -12,7 +12,7 @@ import { manifestKey } from './keys.ts'
 import { type PublishedManifest, type Publishing, publishManifest, readManifest } from './manifests.ts'
 import { addHold, addKeys, appendProof, holdsOf, keysOf, proofsOf } from './notes.ts'
 import type { HeadersOf } from '../pipeline/under-header.ts'
-import type { CatalogContext } from './records.ts'
+import { type CatalogContext, requireSigner } from './records.ts'
 import { deletePoint, discard, type Removed } from './remove.ts'
 import { createHeaders, readersOf } from './rotated.ts'
 import { reserveId } from './reserve.ts'
@@ -78,7 +78,11 @@ export function createCatalog(context: CatalogContext): Catalog {
   return {
     hasManifest,
     checkRepositoryId: async () => store.checkId?.(),
-    reserveId: (source, kind, at, owner) => reserveId(context, source, kind, at, owner),
+    async reserveId(source, kind, at, owner) {
+      // A backup that cannot sign its manifest fails here, before it reads the source.
+      requireSigner(context)
+      return reserveId(context, source, kind, at, owner)
+    },
     publishManifest: (manifest, options) => publishManifest(context, manifest, options),
     readManifest: (source, id) =>
       readManifest(context, source, id).catch((error: unknown) => {

@@ -9,6 +9,8 @@ export interface CatalogContext {
   store: Store
   /** Without it the catalogue can be read only. */
   signer?: Signer | undefined
+  /** Why the configured signing key could not be loaded. Thrown by every write that needs a signature. */
+  signerError?: HoldfastError | undefined
   verifier: Verifier
 }
 
@@ -17,21 +19,38 @@ export interface Signed<T> {
   digest: string
 }
 
+/** Returns the signer. Throws KEY_MISSING if there is none, or CONFIG_INVALID if the configured key is unusable. */
+export function requireSigner({ signer, signerError }: CatalogContext): Signer {
+  if (signer) return signer
+  const next = 'set signing.privateKeyFile in holdfast.yaml'
+  throw signerError ?? new HoldfastError('KEY_MISSING', 'Cannot sign a record: this worker has no signing key', { next })
+}
+
 /** The bytes that are stored for a record. Throws KEY_MISSING where this worker has no signing key. */
 export function seal<T extends object>(
   context: CatalogContext,
   schema: z.ZodType<T>,
   record: T,
 ): { bytes: Buffer; digest: string; signed: T } {
-  if (!context.signer) {
-    throw new HoldfastError('KEY_MISSING', 'Cannot sign a record: this worker has no signing key', {
-      next: 'set signing.privateKeyFile in holdfast.yaml',
-    })
-  }
   // As a reader will see it: without undefined fields, and refused now rather than at the restore.
-  const signed = context.signer.sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
+  const signed = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
   const bytes = canonicalBytes(signed)
   return { bytes, digest: digestOf(bytes), signed }
+}
+
+/**
+ * Runs a write that must not fail a restore, a verification or a listing, because those need only read access.
+ *
+ * @returns The result of the write, or its error: a full disk, a read-only repository, a missing signing key.
+ * @throws Any error that is not a HoldfastError.
+ */
+export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ written?: T; error?: HoldfastError }> {
+  try {
+    return { written: await write() }
+  } catch (error) {
+    if (error instanceof HoldfastError) return { error }
+    throw error
+  }
 }
 
 /** Reads and checks a record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY, each naming the key. */

@@ -1,5 +1,5 @@
 /** Which recovery points there are. One listing says what stands in the store; the index spares reading what it covers. */
-import { HoldfastError, isUnsound } from '../core/errors.ts'
+import { isUnsound } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { findShrinkHold } from '../core/shrink.ts'
 import type { ObjectInfo, Reader } from '../storage/store.ts'
@@ -9,7 +9,7 @@ import { type Generation, type IndexEntry, type Problem, readGeneration, writeGe
 import { parseKey, ROOT, sourcePrefix } from './keys.ts'
 import { readManifest } from './manifests.ts'
 import { readHold, readProof } from './notes.ts'
-import { type CatalogContext, isGone, misplaced } from './records.ts'
+import { type CatalogContext, isGone, misplaced, writeIfPossible } from './records.ts'
 import { summarise } from './summary.ts'
 
 export interface Survey {
@@ -92,7 +92,8 @@ async function keepIndex(context: CatalogContext, { generation, source, before, 
   const clean = indexable(read)
   const gone = generation.entries.length - others.length - before.length
   if (!context.signer || clean.length + gone <= UNCOVERED) return undefined
-  return tryWrite(context, generation.number + 1, [...others, ...before, ...clean])
+  // The index is only a cache: the listing is complete without it.
+  return (await writeIfPossible(() => writeGeneration(context, generation.number + 1, [...others, ...before, ...clean]))).written
 }
 
 /** The same from the records alone, and a new generation of the index made of it. */
@@ -157,16 +158,6 @@ const RULES = 4
 function fingerprintOf({ manifest, proofs, holds }: Found): string {
   const lines = [manifest, ...proofs, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
   return digestOf(Buffer.from([...lines, `rules ${RULES}`].join('\n'))).slice(0, 32)
-}
-
-/** A worker that may only read lists all the same. */
-async function tryWrite(context: CatalogContext, number: number, entries: IndexEntry[]): Promise<Generation | undefined> {
-  try {
-    return await writeGeneration(context, number, entries)
-  } catch (error) {
-    if (error instanceof HoldfastError && error.code === 'STORE_DENIED') return undefined
-    throw error
-  }
 }
 
 function sorted(entries: IndexEntry[]): PointSummary[] {

@@ -4,6 +4,7 @@ import type { LogPlan } from '../core/log-expiry.ts'
 import type { Omission, ProofDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/transitions.ts'
+import type { ErrorCode } from '../core/errors.ts'
 import type { FailbackReport, FailoverReport, PairPlan, StandbyReport } from './failover.ts'
 import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { Ended } from './messages.ts'
@@ -63,7 +64,9 @@ export interface VerificationResult {
   instance?: string
   /** Of the copy that was verified. */
   repository?: string
-  /** Why it was that one. */
+  /** The write error, if the result could not be stored in the repository. The recovery point then keeps its previous state. */
+  notRecorded?: { code: ErrorCode; message: string }
+  /** Why a replica was used, and that the result was not recorded. */
   warnings?: string[]
 }
 

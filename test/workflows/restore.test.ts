@@ -83,7 +83,8 @@ test('the safety backup says what it is for', async () => {
 
 test('a safety backup that fails ends the restore before anything is restored', async () => {
   await stage.play(sourceFakes({ dump: fail }), async () => {
-    expect((await endOf((await restore(LIVE)).result())).code).toBe('SPACE_SHORT')
+    const end = await endOf((await restore(LIVE)).result())
+    expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
     expect(stage.ran).not.toContain('restoreAside')
   })
 })
@@ -192,8 +193,7 @@ test('a point that has lost an object is not restored; its bytes are read once, 
   })
 })
 
-test('damage that only the restore finds is recorded, and a copy of the point is restored instead', async () => {
-  const recorded: unknown[] = []
+test('restores a replica if the restore finds damage', async () => {
   const names: string[] = []
   const removed: string[] = []
   const restoreAside = async (input: { repository?: string; instance: string }) => {
@@ -204,7 +204,6 @@ test('damage that only the restore finds is recorded, and a copy of the point is
   const fakes = sourceFakes({
     restoreAside,
     otherPlace: async ({ tried }) => (tried.includes('dr') ? {} : { repository: 'dr' }),
-    recordDamage: async (input) => void recorded.push(input),
     removeAside: async ({ instance }) => void removed.push(instance),
   })
   await stage.play(fakes, async () => {
@@ -214,7 +213,6 @@ test('damage that only the restore finds is recorded, and a copy of the point is
       keptAs: 'shop_pre_restore',
       warnings: [expect.stringContaining('part-3 has another digest')],
     })
-    expect(recorded).toMatchObject([{ source: 'orders', id: POINT, problem: 'part-3 has another digest' }])
     expect(new Set(names).size).toBe(2)
     expect(removed).toEqual(names.slice(0, 1))
   })

@@ -1,11 +1,11 @@
 /** A point that its repository no longer gives back whole, looked for where it has copies. */
-import { isCancellation, patched, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { isCancellation, patched, proxyActivities } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import { AT_FAULT } from '../../src/core/places.ts'
-import { failure, partsOf, rootFailure } from './failure.ts'
+import { failure, partsOf } from './failure.ts'
 import { control } from './options.ts'
 
-const { otherPlace, recordDamage } = proxyActivities<ProofActivities>(control)
+const { otherPlace } = proxyActivities<ProofActivities>(control)
 
 /** Spread into what an activity is asked: empty where the point is in the repository of its source. */
 export interface Place {
@@ -18,8 +18,6 @@ export interface Whereabouts {
   place: Place
   /** Somebody named the repository: no other one is asked. */
   fixed: boolean
-  /** True where `look` reads the point: damage that it finds is recorded before another copy is taken. */
-  reads?: boolean
 }
 
 export interface Looked<T> {
@@ -37,7 +35,7 @@ const ARCHIVED = 'POINT_ARCHIVED'
  * is the fault of the repository. Where no other one has the point, it ends as the first look did.
  */
 export async function wherever<T>(
-  { source, id, place, fixed, reads }: Whereabouts,
+  { source, id, place, fixed }: Whereabouts,
   look: (place: Place) => Promise<T>,
   problemOf: (result: T) => string | undefined = () => undefined,
 ): Promise<Looked<T>> {
@@ -58,22 +56,8 @@ export async function wherever<T>(
     const { repository } = await otherPlace({ source, id, tried })
     if (repository === undefined && archived !== undefined) throw onlyArchived(source, id, archived, why)
     if (repository === undefined) return first()
-    if (code === 'INTEGRITY' && reads) warnings.push(...(await noted(source, id, at, problem)))
     warnings.push(`${problem}: the copy of ${id} in ${repository} is used`)
     at = { repository }
-  }
-}
-
-/** A record that cannot be written keeps nobody from the copy. */
-async function noted(source: string, id: string, place: Place, problem: string): Promise<string[]> {
-  const { workflowId, runId } = workflowInfo()
-  try {
-    await recordDamage.executeWithOptions({ summary: id }, [{ source, id, ...place, problem, workflowId, runId }])
-    return []
-  } catch (error) {
-    if (isCancellation(error)) throw error
-    const { repository = 'its repository' } = place
-    return [`Cannot record in ${repository} that ${id} is damaged: ${rootFailure(error).message}`]
   }
 }
 

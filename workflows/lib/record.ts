@@ -4,12 +4,21 @@ import type { EvidenceActivities } from '../../activities/evidence.ts'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { Ended } from '../../src/contract/messages.ts'
 import type { Outcome } from '../../src/contract/search-attributes.ts'
+import type { VerificationResult } from '../../src/contract/results.ts'
 import { outcomeOfFailure, rootFailure, unanswered } from './failure.ts'
 import { control } from './options.ts'
 import type { View } from './view.ts'
 
 /** A store that is away must not keep a failover from ending: two minutes, then the run says that its record is missing. */
 const { writeEvidence } = proxyActivities<EvidenceActivities>({ ...control, scheduleToCloseTimeout: '2m' })
+
+/** These workflows need only read access. The store has retried an unreachable repository already, so they do not retry it again. */
+const RECOVERY_WORKFLOWS: readonly WorkflowType[] = ['restore', 'verifyRestore', 'pointInTimeRecovery', 'copyBack', 'recoverSite']
+const WITHOUT_STORE_RETRY = { retry: { ...control.retry, nonRetryableErrorTypes: ['STORE_UNREACHABLE'] } }
+
+/** Returns one warning if the result of the verification could not be stored, otherwise none. */
+export const warnIfNotRecorded = ({ id, notRecorded }: Pick<VerificationResult, 'id' | 'notRecorded'>): string[] =>
+  notRecorded ? [`no record of the verification of ${id} was written: ${notRecorded.message}`] : []
 
 export interface About {
   workflow: WorkflowType
@@ -47,10 +56,9 @@ export async function record(view: View, about: About, outcome: Outcome, report:
   const { requestedBy, ...place } = about
   const { log } = view.state
   const whole = { ...report, ...(requestedBy !== undefined && { requestedBy }), ...(log.length > 0 && { actions: log }) }
+  const options = { summary: `evidence: ${outcome}`, ...(RECOVERY_WORKFLOWS.includes(about.workflow) && WITHOUT_STORE_RETRY) }
   try {
-    await CancellationScope.nonCancellable(() =>
-      writeEvidence.executeWithOptions({ summary: `evidence: ${outcome}` }, [{ ...place, outcome, report: whole }]),
-    )
+    await CancellationScope.nonCancellable(() => writeEvidence.executeWithOptions(options, [{ ...place, outcome, report: whole }]))
     return undefined
   } catch (error) {
     const { message } = rootFailure(error)

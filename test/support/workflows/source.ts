@@ -33,7 +33,6 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     bringNotes: async () => ({ problems: [] }),
     sweepCopies: async () => ({ removed: 0 }),
     proveRestore: async ({ source, id, depth }) => ({ ok: true, source, id, depth, seconds: 1, assertions: 3, passed: 3, failures: [] }),
-    recordDamage: async () => undefined,
     planRetention: async ({ source }) => ({ source, keep: [{ id: POINT, reasons: ['newest'] }], delete: [], locked: [], held: [] }),
     deletePoints: async (report) => report,
     mayDelete: async () => ({}),
