@@ -186,12 +186,15 @@ async function writeConfig(dir: string, parts: ConfigParts, adjust: StackOptions
 
 const PAIR_ROLES = 'control,data,host:east,host:west'
 
-export const startWorkerProcess = (
+export function startWorkerProcess(
   dir: string,
   configFile: string,
-  { roles = PAIR_ROLES, env = {} }: { roles?: string; env?: Record<string, string> } = {},
-): Promise<Daemon> =>
-  startDaemon(holdfastCommand(['worker', '--config', configFile, '--roles', roles], env), { logFile: join(dir, 'worker.log') })
+  { roles = PAIR_ROLES, env = {}, wrapper = [] }: { roles?: string; env?: Record<string, string>; wrapper?: string[] | undefined } = {},
+): Promise<Daemon> {
+  const worker = holdfastCommand(['worker', '--config', configFile, '--roles', roles], env)
+  const [program = '', ...args] = [...wrapper, worker.program, ...worker.args]
+  return startDaemon({ ...worker, program, args }, { logFile: join(dir, 'worker.log') })
+}
 
 /** A command of Holdfast, from this tree. */
 export function holdfastCommand(args: string[], env: Record<string, string> = {}): Command {

@@ -20,6 +20,7 @@ export interface SourceStack {
   client: Client
   samples: Record<string, SampleSource>
   run: Run
+  workerPid: number
   close(): Promise<void>
 }
 
@@ -32,6 +33,8 @@ export interface StackOptions {
   repositories?: object
   /** The worker bundles its workflows itself, as it does wherever it is installed, which takes seconds; else it has those of the run. */
   bundles?: boolean
+  /** A command that starts the worker, such as `setpriv` with its options. */
+  wrapper?: string[]
 }
 
 /** Opens each sample, and starts a worker that serves all of their sources. */
@@ -65,9 +68,9 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     await registerSearchAttributes(client)
     const own = options.bundles ? { HOLDFAST_WORKFLOW_BUNDLE: '' } : {}
     const env = Object.assign(own, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
-    const worker = await startWorkerProcess(dir, configFile, { roles: 'control,data,host:here', env })
+    const worker = await startWorkerProcess(dir, configFile, { roles: 'control,data,host:here', env, wrapper: options.wrapper })
     cleanup.add(() => worker.stop())
-    return { configFile, client, samples, run: runOn(client), close: cleanup.end }
+    return { configFile, client, samples, run: runOn(client), workerPid: worker.pid, close: cleanup.end }
   } catch (error) {
     await cleanup.end()
     throw error

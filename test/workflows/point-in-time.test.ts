@@ -5,7 +5,7 @@ import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { pointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
-import { endOf } from '../support/workflows/source.ts'
+import { endOf, refused } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -73,6 +73,27 @@ describe('a recovery to a point in time', () => {
     })
   })
 
+  test('marks a damaged base as failed although no replica is used', async () => {
+    const { old, key } = await withCopies()
+    await orders.damage('hot', key)
+    await stage.play(orders.fakes, async () => {
+      expect(await endOf(recover(3, { repository: 'hot' }))).toMatchObject({ code: 'INTEGRITY' })
+      expect(await (await orders.catalog('hot')).proofsOf('orders', old)).toMatchObject([{ depth: 'read', ok: false }])
+    })
+  })
+
+  test('does not mark the base as failed for an INTEGRITY error of the WAL', async () => {
+    const { old } = await withCopies()
+    const recoverToPoint = async (input: { repository?: string }) => {
+      if (input.repository === undefined) throw refused('INTEGRITY', 'a WAL segment is damaged')
+      return orders.fakes['recoverToPoint']?.(input)
+    }
+    await stage.play({ ...orders.fakes, recoverToPoint }, async () => {
+      expect(await recover(3)).toMatchObject({ base: old, repository: 'dr' })
+      expect(await (await orders.catalog('hot')).proofsOf('orders', old)).toEqual([])
+    })
+  })
+
   test('takes the copy of a base that is kept off-site only, which is nothing to warn of', async () => {
     const { old } = await withCopies()
     await (await orders.catalog('hot')).deletePoint('orders', old)
@@ -97,7 +118,8 @@ describe('a recovery to a point in time', () => {
     await stage.play(orders.fakes, async () => {
       expect(await endOf(recover(3, { repository: 'dr' }))).toMatchObject({ code: 'INTEGRITY' })
       await orders.damage('dr', key)
-      expect(await recover(3, { repository: 'dr' })).toMatchObject({ outcome: 'success', base: old, repository: 'dr' })
+      // Degraded, because the first run marked the base as failed.
+      expect(await recover(3, { repository: 'dr' })).toMatchObject({ outcome: 'degraded', base: old, repository: 'dr' })
       expect(await endOf(recover(3, { repository: 'offsite' }))).toMatchObject({ code: 'NOT_FOUND', object: 'offsite' })
     })
   })

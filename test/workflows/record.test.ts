@@ -1,8 +1,9 @@
 /** Every run leaves a record, whichever way it ends; a run that cannot says so. */
 import type { WorkflowHandle } from '@temporalio/client'
+import { ApplicationFailure } from '@temporalio/common'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
+import { CONFIRMED, createGate, endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 interface Evidence {
@@ -82,6 +83,42 @@ test('a backup that cannot be recorded is kept, and is degraded: the result says
     })
     expect(await outcomeOf(run)).toBe('degraded')
     expect(stage.ran).not.toContain('discard')
+  })
+})
+
+const notRecorded = { code: 'SPACE_SHORT', message: 'the disk is full' }
+const proveRestore = async () => ({ ok: true, id: POINT, depth: 'full', failures: [], notRecorded })
+
+test.each([
+  ['restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' }],
+  ['verifyRestore', { source: 'orders' }],
+  ['backup', { source: 'orders', verify: 'full' }],
+])('a %s warns if the result of its verification was not recorded', async (workflow, input) => {
+  await stage.play(sourceFakes({ proveRestore }), async () => {
+    expect(await (await start(workflow, input)).result()).toMatchObject({
+      outcome: 'degraded',
+      warnings: [`no record of the verification of ${POINT} was written: the disk is full`],
+    })
+  })
+})
+
+test('a restore in place asks for --no-safety-backup before it stops anything, if the repository rejects writes', async () => {
+  await stage.play(sourceFakes({ proveRestore }), async () => {
+    const input = { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana', target: 'live', confirm: FINGERPRINT }
+    const end = await endOf((await start('restore', input)).result())
+    expect(end).toMatchObject({ code: 'SPACE_SHORT', next: expect.stringContaining(`${CONFIRMED} --no-safety-backup`) })
+    expect(stage.ran.slice(-2)).toEqual(['proveRestore', 'writeEvidence'])
+  })
+})
+
+test('a restore does not retry its audit record after the store has given up', async () => {
+  const writeEvidence = async () => {
+    throw ApplicationFailure.retryable('6 attempts failed', 'STORE_UNREACHABLE')
+  }
+  await stage.play(sourceFakes({ writeEvidence }), async () => {
+    const run = await start('restore', { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' })
+    expect(await run.result()).toMatchObject({ outcome: 'degraded', recordMissing: '6 attempts failed' })
+    expect(stage.ran.filter((name) => name === 'writeEvidence')).toHaveLength(1)
   })
 })
 
