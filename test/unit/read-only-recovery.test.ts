@@ -10,6 +10,7 @@ import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { pointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
+import { encodeRepositoryId, REPOSITORY_ID_KEY } from '../../src/storage/repository-id.ts'
 import type { Store } from '../../src/storage/store.ts'
 import { openServices } from '../../workers/services.ts'
 import { inActivity } from '../support/activity.ts'
@@ -17,6 +18,7 @@ import { catalogOn, manifestOf, putArtifact, SIGNING } from '../support/catalog.
 
 const idOf = (day: number) => pointId(new Date(Date.UTC(2026, 0, day)), 'scheduled')
 const ID = idOf(1)
+const REPOSITORY_ID = '0b7f3c1e-5a2d-4c8b-9e6f-1d2a3b4c5d6e'
 let dir: string
 let store: Store
 
@@ -24,6 +26,7 @@ beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'hf-read-only-'))
   await mkdir(join(dir, 'hot'))
   store = await createFolderStore(join(dir, 'hot'))
+  await store.put(REPOSITORY_ID_KEY, encodeRepositoryId(REPOSITORY_ID), { ifAbsent: true })
   await publish(ID)
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
@@ -32,7 +35,7 @@ const publish = async (id: string) => catalogOn(store).publishManifest(manifestO
 
 function servicesWith(privateKeyFile?: string): Services {
   const config = {
-    repositories: { hot: { type: 'folder', path: join(dir, 'hot') } },
+    repositories: { hot: { type: 'folder', path: join(dir, 'hot'), id: REPOSITORY_ID } },
     encryption: { recipients: ['age1abc'] },
     signing: { keyId: SIGNING.keyId, privateKeyFile, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
     sources: { orders: { driver: 'files', root: '/srv/orders', repository: 'hot' } },
@@ -69,6 +72,12 @@ it.each([
   const manifest = join(dir, `hot/holdfast/v1/orders/${ID}/manifest.json`)
   await writeFile(manifest, JSON.stringify({ ...JSON.parse(await readFile(manifest, 'utf8')), description: 'forged' }))
   await expect(verify(services)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
+})
+
+it('verifies with a signing key if the repository ID is missing', async () => {
+  await writeFile(join(dir, 'signing.pem'), SIGNING.privateKeyPem)
+  await store.delete(REPOSITORY_ID_KEY)
+  expect(await verify(servicesWith(join(dir, 'signing.pem')))).toMatchObject({ ok: true, notRecorded: { code: 'REPOSITORY_MISMATCH' } })
 })
 
 it('records again without a restart once the signing key exists', async () => {
