@@ -12,21 +12,24 @@ import { catchStreams } from '../unit/cli/support.ts'
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
 
+/** Services, and the commands that PostgreSQL runs. Only the executable sets them up as in production. */
+const STANDALONE_COMMANDS = ['worker', 'dev', ...WAL_COMMANDS]
+
 export interface Said {
   code: number
   stdout: string
   stderr: string
 }
 
-/** Runs a command to its end. It gets its own process if it has its own environment, or if it is a WAL command as PostgreSQL runs it. */
+/** Runs a command to its end. It gets its own process if it has its own environment or is one of {@link STANDALONE_COMMANDS}. */
 export async function holdfast(args: string[], env: Record<string, string> = {}): Promise<Said> {
-  const needsProcess = Object.keys(env).length > 0 || WAL_COMMANDS.includes(commandOf(args) ?? '')
+  const needsProcess = Object.keys(env).length > 0 || STANDALONE_COMMANDS.includes(commandOf(args) ?? '')
   return needsProcess ? runAsChild(args, env) : runInProcess(args)
 }
 
 async function runInProcess(args: string[]): Promise<Said> {
   const streams = catchStreams()
-  const unsupported = () => Promise.reject(new Error('start long-running commands with interrupt()'))
+  const unsupported = () => Promise.reject(new Error('this command needs its own process'))
   const code = await createProgram({ openServices, serve: unsupported, dev: unsupported }, streams).run(args)
   return { code, stdout: streams.stdout, stderr: streams.stderr }
 }

@@ -22,7 +22,10 @@ test('while too little was written nothing is taken, and nothing recorded', asyn
 
 test('once enough was written a snapshot is taken, which says why', async () => {
   const published: unknown[] = []
-  const publish = async (input: unknown) => void published.push(input)
+  const publish = async (input: unknown) => {
+    published.push(input)
+    return { id: POINT }
+  }
   await stage.play(sourceFakes({ publish, isDue: async () => ({ due: true, detail: '10004 entries' }) }), async () => {
     expect(await run('backupWhenDue', { source: 'orders' })).toEqual({ due: true, detail: '10004 entries', backup: POINT })
     expect(published).toMatchObject([{ source: 'orders', kind: 'snapshot', description: '10004 entries' }])

@@ -258,7 +258,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     const [full, retention] = await look(Date.now())
     // It is configured, and nobody has made it: holdfast apply does.
     expect(full).toMatchObject({ schedule: 'orders/full', missedAt: expect.any(String) })
-    expect(retention).toEqual({ schedule: 'orders/retention' })
+    expect(retention).toEqual({ schedule: 'orders/retention', sources: ['orders'], isPaused: true })
     expect((await look(Date.now() + 3 * 3_600_000))[1]).toMatchObject({ schedule: 'orders/retention', missedAt: expect.any(String) })
   })
 

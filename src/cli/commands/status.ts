@@ -23,11 +23,11 @@ type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
 export function addStatusCommands(program: Command, action: Action): void {
   program
     .command('status')
-    .description('show whether every source can be recovered, what needs attention, and which runs are under way')
+    .description('show the health of every source, and the runs in progress')
     .option('--run <id>', 'show one run: its phase, its steps, and what it waits for')
     .option(
       '--repo-only',
-      'read only the repositories: works while Temporal is down, but cannot see failed backups, schedules or workers',
+      'skip Temporal; failed backups, schedules and workers are then not checked',
       false,
     )
     .option('--window', 'show the recoverable window of physical sources, with its gaps', false)

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { stringify } from 'yaml'
+import { initRepositories } from '../../../scripts/toolbox/repositories.ts'
 import { dataPrefix } from '../../../src/catalog/keys.ts'
 import { generateSigningKey } from '../../../src/catalog/signing.ts'
 import { createProgram } from '../../../src/cli/program.ts'
@@ -43,8 +44,8 @@ beforeAll(async () => {
       orders: { driver: 'postgres-logical', connection: 'host=none', repository: 'hot' },
     },
   }
-  for (const repository of [hot(), join(dir, 'dr')]) await mkdir(repository)
   await writeFile(configFile, stringify(config))
+  await initRepositories(configFile)
   for (const name of ['same', 'changed', 'removed']) await writeFile(join(root(), name), 'text')
   const services = openServices(await loadConfig(configFile))
   const driver = await services.driver('conf')

@@ -6,7 +6,7 @@ import { parseConfig } from '../../../src/config/load.ts'
 import { retentionRules } from '../../../src/config/retention-rules.ts'
 
 const page = readFileSync(new URL('../../../docs/retention.md', import.meta.url), 'utf8')
-const [source = '', kinds = '', repositories = '', limited = '', classes = ''] = [...page.matchAll(/```yaml\n([\s\S]*?)```/g)].map(
+const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', classes = ''] = [...page.matchAll(/```yaml\n([\s\S]*?)```/g)].map(
   ([, block]) => block ?? '',
 )
 

@@ -1,3 +1,4 @@
+import { setImmediate } from 'node:timers/promises'
 import { expect, it } from 'vitest'
 import { createTurns } from '../../../src/pipeline/turns.ts'
 
@@ -15,13 +16,15 @@ it('no more run at once than may, and the others come in their order', async () 
   const did: string[] = []
   const gates = [gated(), gated(), gated(), gated()]
   const runs = gates.map((gate, index) => turns.run(gate.body(did, String(index))))
-  await Promise.resolve()
+  await setImmediate()
   expect(did).toEqual(['0', '1'])
   gates[1]?.resolve()
   await runs[1]
+  await setImmediate()
   expect(did).toEqual(['0', '1', '2'])
   gates[0]?.reject(new Error('broken'))
   await expect(runs[0]).rejects.toThrow('broken')
+  await setImmediate()
   expect(did).toEqual(['0', '1', '2', '3'])
   for (const gate of gates) gate.resolve()
   await Promise.allSettled(runs)
@@ -38,7 +41,7 @@ it('the more urgent go first, and what is urgent has room of its own', async () 
   const others = ['verify', 'next backup'].map((name, index) => turns.run(async () => did.push(name), { priority: 4 - index }))
   const restore = turns.run(gates[1].body(did, 'restore'), { priority: 1 })
   const second = turns.run(gates[2].body(did, 'second restore'), { priority: 1 })
-  await Promise.resolve()
+  await setImmediate()
   expect(did).toEqual(['backup', 'restore'])
   for (const gate of gates) gate.resolve()
   await Promise.all([backup, restore, second, ...others])
