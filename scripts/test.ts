@@ -26,7 +26,8 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 
 const isSlow = process.argv[2] === '--slow'
 const vitestArgs = process.argv.slice(isSlow ? 3 : 2)
-const projects = isSlow ? ['slow'] : ['servers', 'unit']
+// Most workflow tests of the fast suite wait for timers, so more files than usual are needed to keep two cores busy.
+const suiteArgs = isSlow ? ['--project=slow'] : ['--project=servers', '--project=unit', '--maxWorkers=6']
 
 try {
   const startedAt = Date.now()
@@ -37,7 +38,7 @@ try {
   if (!isSlow) say('checking types, style and imports')
   const checks = isSlow ? [] : await checkSources(ROOT, stop.signal)
   for (const { name, ok, output } of checks) say(`${ok ? 'ok  ' : 'FAIL'} ${name}${ok ? '' : `\n${output}`}`)
-  const tests = await runTests([...projects.map((name) => `--project=${name}`), ...vitestArgs])
+  const tests = await runTests([...suiteArgs, ...vitestArgs])
   for (const name of tests.skipped) say(`skipped: ${name}`)
   // With arguments, a filter such as -t may be the reason for a skip.
   const hasForbiddenSkips = !isSlow && vitestArgs.length === 0 && tests.skipped.length > 0

@@ -1,12 +1,14 @@
-/** A planned failover and a failback of a real PostgreSQL failover group, with the real workflows, worker and DNS server. */
+/** The main path on a real PostgreSQL failover group with S3 and DNS: backup by the command line, failover and failback. */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
 import { resultOf } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs } from '../../scripts/quickstart/steps-failover.ts'
 import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
-import { answer } from '../support/cli.ts'
+import { answer, holdfast } from '../support/cli.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
+
+const LOGICAL = 'shop-logical'
 
 const cleanup = createCleanup()
 let stack: Stack
@@ -38,6 +40,15 @@ async function expectRoles(primary: PairSite, standby: PairSite, rowId: number):
   await expect(standby.query('insert into writes values (0)')).rejects.toThrow('read-only')
   await expect.poll(() => standby.query('select count(*)::int as count from writes')).toEqual([{ count: rowId }])
 }
+
+test('the command line takes a backup, verifies it, and lists it as verified', async () => {
+  const config = ['--config', stack.configFile]
+  const { id } = await answer<{ id: string }>([...config, 'backup', LOGICAL, '--verify', 'full'])
+  expect(await answer([...config, 'list', LOGICAL, '--verified'])).toMatchObject({ points: [{ id }] })
+  expect((await holdfast([...config, 'show', LOGICAL, id])).stdout).toMatch(/^verification \(full\) passed/m)
+  // The physical source has no backup yet.
+  expect(await holdfast([...config, 'status'])).toMatchObject({ code: 3, stdout: expect.stringContaining(LOGICAL) })
+})
 
 test('a planned failover and a failback each leave one writable primary with all rows', { timeout: 600_000 }, async () => {
   const { primary: east, standby: west } = stack.pair
