@@ -50,6 +50,12 @@ test('the command line takes a backup, verifies it, and lists it as verified', a
   expect(await holdfast([...config, 'status'])).toMatchObject({ code: 3, stdout: expect.stringContaining(LOGICAL) })
 })
 
+test('a healthy group is ready for a failover, and its standby is not rebuilt', async () => {
+  const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
+  expect(await stack.client.workflow.execute('evaluateReadiness', options)).toMatchObject({ ready: true })
+  expect((await holdfast(['--config', stack.configFile, 'rebuild-standby', 'shop'])).stdout).toContain('there was nothing to do')
+})
+
 test('a planned failover and a failback each leave one writable primary with all rows', { timeout: 600_000 }, async () => {
   const { primary: east, standby: west } = stack.pair
 

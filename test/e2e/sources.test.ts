@@ -1,11 +1,15 @@
 /** Every kind of source through the real workflows: backed up, proved, lost, brought back, and its contents compared. */
 import { readdir } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
+import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SAMPLES } from '../../scripts/sources/samples.ts'
 import { tellStory } from '../../scripts/sources/story.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { STAND_INS } from '../support/sources/index.ts'
+
+// The Temporal sample has workflows that fail on purpose. Their warnings would look like test failures.
+Runtime.install({ logger: new DefaultLogger('ERROR') })
 
 const STORIES = [
   ...Object.keys(SAMPLES).map((name) => ({ name, kind: name })),
