@@ -51,7 +51,9 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
 
 const stateOf = ({ code, text }: Reason): string => (AGEING.includes(code) ? code : text)
 
-function meaningOf({ verified, points }: SourceOverview): string {
+function meaningOf({ verified, points, shrink }: SourceOverview): string {
+  // The newest verified recovery point may be a backup of the emptied source.
+  if (shrink) return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
   if (verified)
     return `If it were lost now, it could be restored as it was on ${moment(verified.at)} (${timeZone()}); that is verified. Later changes may be gone.`
   return points === 0 ? 'If it were lost now, nothing of it could be restored.' : 'Nobody knows whether it can be restored.'

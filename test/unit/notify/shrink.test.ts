@@ -1,0 +1,43 @@
+/** Messages about a shrink, from recovery points that the real shrink guard has checked. */
+import { expect, it } from 'vitest'
+import type { Message, Watch } from '../../../src/contract/notify.ts'
+import type { PointSummary } from '../../../src/core/records.ts'
+import { checkShrink } from '../../../src/core/shrink.ts'
+import { dueNow } from '../../../src/notify/look.ts'
+import { overviewOf as factsOf } from '../../../src/state/overview.ts'
+import { point, proved } from '../../support/retention.ts'
+import { configOf, overviewOf } from './support.ts'
+
+const config = configOf('{ channels: { chat: { type: slack, url: "https://hooks.example.com/x" } } }')
+
+/** Takes one verified backup per size, a day apart, and returns the messages of two checks after each. */
+function backUpAndNotify(sizes: number[]) {
+  const points: PointSummary[] = []
+  const sent: Message[] = []
+  let watch: Watch | undefined
+  for (const [index, sizeBytes] of sizes.entries()) {
+    const taken = point(sizes.length - index, { sizeBytes, ...proved })
+    points.unshift({ ...taken, ...checkShrink(taken, points, 0.5) })
+    for (const hoursLater of [1, 12]) {
+      const now = Date.parse(taken.createdAt) + hoursLater * 3_600_000
+      const sources = [factsOf('orders', { driver: 'files', points, runs: [], now })]
+      const due = dueNow({ overview: overviewOf({ sources, at: new Date(now).toISOString() }), reasons: new Map() }, config, watch)
+      watch = due.watch
+      for (const { id, channel, state } of due.messages)
+        for (const thread of watch.threads.filter((one) => one.id === id)) thread.told[channel] = state
+      sent.push(...due.messages)
+    }
+  }
+  return { ids: points.map(({ id }) => id).reverse(), sent }
+}
+
+it('a shrink is reported once, however many backups follow', () => {
+  const { sent } = backUpAndNotify([1000, 1000, 400, 0, 0, 0])
+  expect(sent).toMatchObject([{ id: 'source/orders', event: 'opened', title: expect.stringContaining('shrank') }])
+})
+
+it('the message about a shrink names the held recovery point, and not the verified backup of the emptied source', () => {
+  const { ids, sent } = backUpAndNotify([1000, 1000, 0])
+  expect(sent[0]?.meaning).toContain(`restore ${ids[1]}`)
+  expect(sent[0]?.meaning).not.toContain('could be restored as it was')
+})
