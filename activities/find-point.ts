@@ -3,8 +3,9 @@ import type { Problem } from '../src/catalog/generations.ts'
 import { parseKey } from '../src/catalog/keys.ts'
 import { repositoriesOf } from '../src/config/copies.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { type Choice, newestFirst, newestOf, soundestOf, warningsOf } from '../src/core/points.ts'
+import { type Choice, newestFirst, newestOf, warningsOf } from '../src/core/points.ts'
 import type { PointSummary } from '../src/core/records.ts'
+import { chooseForRestore } from '../src/core/shrink.ts'
 import { archiveOf } from '../src/core/transitions.ts'
 import { type InPlace, lookInPlaces } from './in-places.ts'
 import { inTime } from './in-time.ts'
@@ -34,7 +35,7 @@ export function createFindPoint(services: Services) {
         look({ points, problems, wanted = recoveryPoint }) {
           if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
           const open = readable && isUnnamed(wanted) ? thawed(points) : points
-          return (sound && wanted === 'latest' && soundestOf(open)) || choosePoint(open, source, wanted)
+          return (sound && wanted === 'latest' && chooseForRestore(open)) || choosePoint(open, source, wanted)
         },
         goesOn: ({ code }) => code !== 'CANCELLED',
         instead: (own, place, failure) => insteadOf(own, place, failure, recoveryPoint),

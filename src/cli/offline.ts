@@ -6,7 +6,7 @@ import { type Catalog, createCatalog } from '../catalog/catalog.ts'
 import { createVerifier } from '../catalog/signing.ts'
 import { readKeyFile } from '../config/key-files.ts'
 import type { RepositoryConfig } from '../config/schema.ts'
-import { soundestOf } from '../core/points.ts'
+import { chooseForRestore } from '../core/shrink.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { Manifest } from '../core/records.ts'
 import type { Progress } from '../drivers/driver.ts'
@@ -139,7 +139,7 @@ async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ mani
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await named(catalog, request), warnings: [] }
   const { points, problems } = await catalog.survey(source)
-  const found = soundestOf(points)
+  const found = chooseForRestore(points)
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
   const problem = problems[0]
   if (problem) {

@@ -4,7 +4,7 @@
  * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
-import { newestFirst, objectionTo } from './points.ts'
+import { type Choice, newestFirst, objectionTo, soundestOf } from './points.ts'
 import { bytes } from './readable.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 
@@ -82,6 +82,17 @@ export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string 
 
 /** Returns the description followed by the command, for output that has no separate field for a command. */
 export const shrinkWarning = (source: string, shrink: Shrink): string => `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}`
+
+/** Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink. */
+export function chooseForRestore(points: readonly PointSummary[]): Choice | undefined {
+  const choice = soundestOf(points)
+  const shrink = findUnacceptedShrink(points)
+  const chosen = points.find(({ id }) => id === choice?.id)
+  if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
+  const { id: heldId = shrink.heldId } = findShrinkHold(points) ?? {}
+  const warning = `${choice.id} was taken after the source shrank. If that loss was an accident, restore ${heldId}`
+  return { ...choice, warnings: [...choice.warnings, warning] }
+}
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {
   const losses = listLosses(point, points, findLastAcceptance(points)).filter(({ fraction }) => fraction > threshold)

@@ -1,5 +1,6 @@
 /** Retention and the shrink guard through the real activities, on a repository in memory. */
 import { afterEach, describe, expect, it, vi } from 'vitest'
+import { createFindPoint } from '../../../activities/find-point.ts'
 import { createPublishActivities } from '../../../activities/publish.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
@@ -55,6 +56,7 @@ function openRepository(settings: object = {}) {
     retention,
     request,
     accept: (id: string) => retention.holdPoint({ ...request(id), acceptShrink: true }),
+    latest: () => inActivity(() => createFindPoint(services).resolvePoint({ source, recoveryPoint: 'latest', sound: true })),
     ids: async () => (await points()).map(({ id }) => id),
     held: async () => (await points()).filter(({ held }) => held).map(({ id }) => id),
     shrink: async () => statusOf(source, await points()).shrink,
@@ -141,6 +143,15 @@ describe('the shrink guard', () => {
     await expect(accept(empty)).rejects.toMatchObject({ code: 'NOT_FOUND', next })
     const stalePlan = { source, keep: [], delete: [{ id, reason: 'old' }], locked: [], held: [] }
     expect(await inActivity(() => retention.deletePoints(stalePlan))).toMatchObject({ held: [id] })
+  })
+
+  it('warns a restore of the latest recovery point, until the shrink is accepted', async () => {
+    const { backUp, accept, latest } = openRepository()
+    const full = await backUp(10)
+    const empty = await backUp(0)
+    expect(await latest()).toMatchObject({ id: empty, warnings: [expect.stringContaining(`restore ${full}`)] })
+    await accept(full)
+    expect(await latest()).toMatchObject({ id: empty, warnings: [] })
   })
 
   it('stays accepted after the accepted recovery point is pruned, keeps manual holds, and detects the next loss', async () => {
