@@ -10,14 +10,14 @@ const BY_HAND_MS = 86_400_000
 /** Returns the newest run of each schedule, and of each kind of manual run, if it failed and no later run made up for it. */
 export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunSeen[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
-  const ids = new Set(runs.map(({ workflowId }) => workflowId))
+  // A parent reports the failures of its children. A scheduled backup does not: it only ends as degraded, and nobody sees that.
+  const reporting = new Set(runs.filter((run) => run.type !== 'backup' || isByHand(run)).map(({ workflowId }) => workflowId))
   const looked = new Set<string>()
   const found: RunSeen[] = []
   for (const run of runs) {
     const { type, about, workflowId, endedAt, outcome } = run
     if (endedAt === undefined || outcome === 'cancelled' || outcome === 'skipped' || TOLD_ELSEWHERE.includes(type)) continue
-    // A parent says what became of its children.
-    if (ids.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
+    if (reporting.has(workflowId.slice(0, workflowId.lastIndexOf('/')))) continue
     if (looked.has(placeOf(run)) || looked.has(byHand(run))) continue
     looked.add(placeOf(run))
     // Failed verifications and key checks have reasons of their own.
@@ -28,9 +28,9 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
   return found
 }
 
-/** Temporal ends the id of a scheduled run with its time. */
-const SCHEDULED = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z$/
-/** Returns false if a schedule started the run. */
+/** Temporal ends the id of a scheduled run with its time. The steps after a backup add their names, which are the same in each run. */
+const SCHEDULED = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(proof|retention|copies\/[^/]+)$)/
+/** Returns false if a schedule started the run, or the backup of which it is a step. */
 export const isByHand = ({ workflowId }: RunSeen): boolean => !SCHEDULED.test(workflowId)
 const byHand = ({ type, about = 'all' }: RunSeen): string => `${type}/${about}`
 /** Returns a key that is the same for all runs of a schedule, and for all manual runs of one type and subject. */

@@ -52,6 +52,31 @@ describe('a run that failed', () => {
     expect(failedRuns(overviewOf({ runs: [runOf('verifyRestore')] }))).toHaveLength(1)
   })
 
+  it.each([
+    ['verifyRestore', 'proof'],
+    ['copyPoints', 'copies/dr'],
+    ['retention', 'retention'],
+  ])('as the %s step of a scheduled backup degrades the source, until that step succeeds', (type, step) => {
+    const backupOn = (day: string, outcome: 'failed' | 'success') => {
+      const workflowId = `backup/orders/nightly-2026-01-${day}T02:00:00Z`
+      return [
+        runOf('copyPoints', { workflowId: `${workflowId}/copies/other`, outcome: 'success' }),
+        runOf(type, { workflowId: `${workflowId}/${step}`, outcome }),
+        runOf('backup', { workflowId, outcome: outcome === 'failed' ? 'degraded' : 'success' }),
+      ]
+    }
+    expect(overviewOf({ runs: [...backupOn('15', 'failed'), ...backupOn('14', 'failed')] }).sources[0]).toMatchObject({
+      health: 'degraded',
+      reasons: [{ code: 'runFailed', run: `backup/orders/nightly-2026-01-15T02:00:00Z/${step}` }],
+    })
+    expect(overviewOf({ runs: [...backupOn('15', 'success'), ...backupOn('14', 'failed')] }).health).toBe('recoverable')
+  })
+
+  it('for one copied recovery point does not degrade the source for ever, although no later run has the same name', () => {
+    const run = runOf('verifyRestore', { workflowId: 'backup/orders/nightly-2026-01-14T02:00:00Z/copies/dr/dr/20260114_020000_scheduled' })
+    expect(overviewOf({ runs: [run] }).health).toBe('recoverable')
+  })
+
   it('and was started by hand is told once, and is no longer news after a day', () => {
     const run = runOf('restore')
     expect(runIncidents(overviewOf({ runs: [run] }), new Map([[run.workflowId, 'no space']]))).toMatchObject([
