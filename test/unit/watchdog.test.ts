@@ -4,6 +4,8 @@ import { afterEach, describe, expect, test, vi } from 'vitest'
 import { type RunningContext, withProgress } from '../../activities/context.ts'
 import { withWatchdog } from '../../activities/watchdog.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
+import type { Node } from '../../src/drivers/raft-cluster/node.ts'
+import { listStage } from '../../src/drivers/raft-cluster/stage.ts'
 import { createTurns } from '../../src/pipeline/turns.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { groupAlive } from '../../src/process/group.ts'
@@ -113,4 +115,10 @@ test('sees the work of a silent program in its child process', async () => {
   } finally {
     await daemon.stop()
   }
+})
+
+test('a remote node of a Raft cluster may hash its files for longer than the stall timeout', async () => {
+  // Like ssh, this shell uses no CPU time and prints nothing while the node works.
+  const node = { shell: ['sh', '-c', 'exec sleep 3'] } as unknown as Node
+  expect(await attempt(({ signal }) => listStage(node, '/stage', signal), '1s')).toEqual([])
 })

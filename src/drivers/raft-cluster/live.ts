@@ -10,7 +10,7 @@ import { partOf } from '../common/part.ts'
 import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice, RestoreTarget } from '../driver.ts'
 import { commandOf } from './cluster.ts'
 import { differences, type Listed } from './listing.ts'
-import { asideOf, doOn, freeOn, isThere, line, type Node, nodesOf, onNode, type Origin, unreachable } from './node.ts'
+import { asideOf, doLongOn, doOn, freeOn, isThere, line, type Node, nodesOf, onNode, type Origin, unreachable } from './node.ts'
 import { bytesOf } from './listing.ts'
 import { filesOf, STATE, untarScript } from './parts.ts'
 import { configBelow, layoutOf } from './places.ts'
@@ -172,7 +172,7 @@ async function fill(
     )
   onProgress({ phase: `check on ${node.name}` })
   const { program, args } = commandOf(config, 'verifyChecksums', { dataDir: folder })
-  await doOn(node, line(program, ...args), { signal }).catch((error: unknown) => {
+  await doLongOn(node, line(program, ...args), { signal }).catch((error: unknown) => {
     if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') throw error
     throw unequal(manifest, node, error.message)
   })
@@ -201,7 +201,7 @@ async function replayOn(
     chain.stdout.resume()
     await chain.done
     const { program, args } = commandOf(origin.config, 'walReplay', { dataDir: folder, walDir: there, until: untilOf(to) })
-    const said = await doOn(node, line(program, ...args), { signal }).catch((error: unknown) => {
+    const said = await doLongOn(node, line(program, ...args), { signal }).catch((error: unknown) => {
       throw unplayable(error, route, signal)
     })
     stoppedAt(said, to, manifest, route)

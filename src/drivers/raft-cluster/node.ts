@@ -3,6 +3,7 @@ import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
+import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
 import { shellWord } from '../../core/shell.ts'
 import type { DriverWiring } from '../driver.ts'
 import type { NodeConfig, RaftClusterConfig } from './config.ts'
@@ -43,6 +44,9 @@ export async function doOn(node: Node, script: string, { signal, stdin, timeoutM
   const options = { ...(signal && { signal }), ...(timeoutMs !== undefined && { timeoutMs }) }
   return (await run(command, { ...options, maxOutputBytes: 256 * 1024 * 1024 })).stdout
 }
+
+/** Like `doOn`, for a script that reads or copies all data of the node. The progress watchdog cannot see work on another machine. */
+export const doLongOn = (node: Node, script: string, doing?: Doing): Promise<string> => allowSilence(doOn(node, script, doing), LOCAL_IO_MS)
 
 const REACH_MS = 20_000
 

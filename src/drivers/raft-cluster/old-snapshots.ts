@@ -4,7 +4,7 @@ import { seconds } from '../../core/duration.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { DriverContext, SnapshotKeeping } from '../driver.ts'
 import { digestOf, listingScript, readListing } from './listing.ts'
-import { doOn, line, type Node, nodesOf, type Origin, unreachable } from './node.ts'
+import { doLongOn, doOn, line, type Node, nodesOf, type Origin, unreachable } from './node.ts'
 import { fact } from './parts.ts'
 
 export async function expireSnapshots(
@@ -20,7 +20,7 @@ export async function expireSnapshots(
     if ((await unreachable(node, signal)) !== undefined) continue
     const folder = `${node.dataDir}/${config.folders.snapshots}`
     for (const name of await oldOn(node, folder, seconds(keep), signal)) {
-      const files = readListing(await doOn(node, listingScript(folder, name), { signal }))
+      const files = readListing(await doLongOn(node, listingScript(folder, name), { signal }))
       const isProved = proved.has(digestOf(files))
       if (!isProved) found.unproved += 1
       else if (!dryRun) await doOn(node, line('rm', '-rf', '--', `${folder}/${name}`), { signal })

@@ -10,7 +10,7 @@ import type { CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
 import { infoOf, leaderOf, metricsOf } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { differences, type Listed, listingScript, readListing } from './listing.ts'
-import { doOn, freeOn, line, type Node, nodesOf, type Origin, readOn, stagesOf, unreachable, writeOn } from './node.ts'
+import { doLongOn, doOn, freeOn, line, type Node, nodesOf, type Origin, readOn, stagesOf, unreachable, writeOn } from './node.ts'
 import { paused, type Pausing, resumeOurs } from './pause.ts'
 import { takeSnapshot, type Taken } from './take.ts'
 
@@ -115,7 +115,7 @@ async function keep(origin: Origin, context: DriverContext, id: string, taken: T
   const from = join(node.dataDir, config.folders.snapshots, name)
   const to = join(files, 'snapshots')
   context.onProgress({ phase: `keep ${name}` })
-  await doOn(
+  await doLongOn(
     node,
     `${line('rm', '-rf', '--', files)}; ${line('mkdir', '-p', to)}; ${copy('-al', from, to)} 2>/dev/null || ${copy('-a', from, to)}`,
     { signal },
@@ -144,7 +144,7 @@ const TRIES = 3
 async function copyStore(node: Node, from: string, to: string, signal: AbortSignal): Promise<void> {
   let wrong: string[] = []
   for (let count = 0; count < TRIES; count += 1) {
-    await doOn(node, `${line('rm', '-rf', '--', to)}; ${line('cp', '-a', '--reflink=auto', '--', from, to)}`, { signal })
+    await doLongOn(node, `${line('rm', '-rf', '--', to)}; ${line('cp', '-a', '--reflink=auto', '--', from, to)}`, { signal })
     const [original, copied] = [await listOn(node, from, signal), await listOn(node, to, signal)]
     wrong = differences(original, copied)
     if (wrong.length === 0) return
@@ -156,7 +156,7 @@ async function copyStore(node: Node, from: string, to: string, signal: AbortSign
 }
 
 export const listOn = async (node: Node, folder: string, signal: AbortSignal): Promise<Listed[]> =>
-  readListing(await doOn(node, listingScript(folder), { signal }))
+  readListing(await doLongOn(node, listingScript(folder), { signal }))
 
 export const listStage = (node: Node, folder: string, signal: AbortSignal): Promise<Listed[]> => listOn(node, filesIn(folder), signal)
 
