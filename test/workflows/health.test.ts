@@ -2,10 +2,15 @@
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { Context } from '@temporalio/activity'
 import { afterAll, beforeAll, expect, test } from 'vitest'
+import { createNotifyActivities } from '../../activities/notify.ts'
+import type { Services } from '../../activities/services.ts'
+import { withWatchdog } from '../../activities/watchdog.ts'
 import type { OpenedServices } from '../../src/cli/context.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { loadConfig } from '../../src/config/load.ts'
+import type { HoldfastError } from '../../src/core/errors.ts'
 import { listRuns } from '../../src/state/temporal.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { createGate, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
@@ -27,6 +32,7 @@ beforeAll(async () => {
     repositories: { hot: { type: 'folder', path: dir } },
     encryption: { recipients: ['age1x'], check: false },
     signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
+    notifications: { channels: { chat: { type: 'slack', url: 'https://hooks.example.com/x' } }, severities: { P2: { after: '0s' } } },
     sources: { orders: { driver: 'files', root: '/etc', repository: 'hot', schedules: { scheduled: { calendar } } } },
   }
   await writeFile(file, JSON.stringify(config))
@@ -84,6 +90,24 @@ test('status exits with 3 after a failed backup, until a backup succeeds', async
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
   await stage.play(sourceFakes(), () => execute('backup', 'succeeding'))
   await expect.poll(status, POLL).toEqual([0])
+})
+
+test('a stalled backup makes status exit with 3, and is reported with its cause', async () => {
+  await reconcileSchedules(stage.client, await loadConfig(file), { dryRun: false })
+  const dump = () =>
+    withWatchdog(Context.current(), { source: 'orders', timeout: '1s' }, () => new Promise<never>(() => {})).catch(
+      ({ code, message }: HoldfastError) => Promise.reject(refused(code, message)),
+    )
+  await stage.play(sourceFakes({ dump }), () => expect(execute('backup', 'stalled')).rejects.toThrow())
+  await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
+  const { lookForIncidents } = createNotifyActivities({
+    ...services,
+    config: await loadConfig(file),
+    client: stage.client,
+  } as unknown as Services)
+  expect((await lookForIncidents(null)).messages).toMatchObject([
+    { channel: 'chat', event: 'opened', id: 'source/orders', what: expect.stringContaining('dump of orders made no progress for 1s') },
+  ])
 })
 
 test('the safety backup of a restore does not start retention', async () => {
