@@ -96,7 +96,7 @@ function keptOf(points: PointSummary[], rules: RetentionRules, now: Date): Kept 
   const shrinkHold = findShrinkHold(points)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
-  if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest of the last day, and the source is smaller now')
+  if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest recent backup, and the source is smaller now')
   if (rules.pitrWindow)
     for (const point of basesOf(points, rules.pitrWindow, now))
       keep(point, `recovery to any moment of the last ${rules.pitrWindow} needs it`)

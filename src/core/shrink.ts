@@ -64,11 +64,20 @@ export function findShrinkHold(points: readonly PointSummary[]): PointSummary | 
 /**
  * Returns the largest recovery point of the last day if the source is smaller now. Retention keeps it: with frequent backups and a
  * small `keepLast`, a gradual loss would otherwise delete its own reference before it reaches the threshold.
+ *
+ * While a shrink is unaccepted, no second one is detected. All recovery points since that shrink are then compared, whatever their age.
  */
 export function findDeclineReference(points: readonly PointSummary[]): PointSummary | undefined {
-  const [newest] = withoutSafetyBackups(points)
-  const since = findUnacceptedShrink(points)?.at ?? findLastAcceptance(points)
-  return newest && listLosses(newest, points, since).find(({ fraction }) => fraction > MIN_DECLINE)?.reference
+  const [newest, ...earlier] = withoutSafetyBackups(points)
+  if (!newest) return undefined
+  const shrink = findUnacceptedShrink(points)
+  const references = shrink
+    ? earlier.filter(({ driver, createdAt }) => driver === newest.driver && Date.parse(createdAt) >= Date.parse(shrink.at))
+    : selectReferences(newest, points, findLastAcceptance(points)).filter((one) => ageMs(one, newest) <= MAX_REFERENCE_AGE_MS)
+  // If the source is empty, every loss is total, and only the amount tells the references apart.
+  return listLosses(newest, references)
+    .filter(({ fraction }) => fraction > MIN_DECLINE)
+    .sort((a, b) => b.fraction - a.fraction || b.before - a.before)[0]?.reference
 }
 
 /** Returns the loss and the held recovery point as text without a final period. */
@@ -95,7 +104,9 @@ export function chooseForRestore(points: readonly PointSummary[]): Choice | unde
 }
 
 function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], threshold: number): Shrink | undefined {
-  const losses = listLosses(point, points, findLastAcceptance(points)).filter(({ fraction }) => fraction > threshold)
+  const losses = listLosses(point, selectReferences(point, points, findLastAcceptance(points))).filter(
+    ({ fraction }) => fraction > threshold,
+  )
   const [worst] = losses
   if (!worst) return undefined
   const comparable = losses.filter(({ measure }) => measure === worst.measure)
@@ -110,9 +121,9 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
 }
 
 /** Compares every measure that both recovery points have. Returns the largest loss first; among equal ones, the newest reference. */
-function listLosses(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): Loss[] {
+function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): Loss[] {
   const current = measuresOf(point)
-  return selectReferences(point, points, since)
+  return references
     .flatMap((reference) =>
       Object.entries(measuresOf(reference)).flatMap(([measure, before]) => {
         const after = current[measure]
@@ -124,14 +135,15 @@ function listLosses(point: MeasuredPoint, points: readonly PointSummary[], since
 
 /** Selects the previous backup, that of a day ago, and all between them, newest first. Backups before `since` are ignored. */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
-  const ageMs = ({ createdAt }: PointSummary) => Date.parse(point.createdAt) - Date.parse(createdAt)
   const earlier = withoutSafetyBackups(points).filter(
     ({ id, driver, createdAt }) =>
       id !== point.id && driver === point.driver && (since === undefined || Date.parse(createdAt) >= Date.parse(since)),
   )
-  const dayAgo = earlier.find((one) => ageMs(one) >= DAY_MS && ageMs(one) <= MAX_REFERENCE_AGE_MS)
-  return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one) < DAY_MS)
+  const dayAgo = earlier.find((one) => ageMs(one, point) >= DAY_MS && ageMs(one, point) <= MAX_REFERENCE_AGE_MS)
+  return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one, point) < DAY_MS)
 }
+
+const ageMs = (earlier: MeasuredPoint, later: MeasuredPoint): number => Date.parse(later.createdAt) - Date.parse(earlier.createdAt)
 
 const measuresOf = ({ counts, sizeBytes }: MeasuredPoint): Record<string, number> => ({ ...counts, bytes: sizeBytes })
 

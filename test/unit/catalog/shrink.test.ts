@@ -70,6 +70,23 @@ it('retention counts recovery points whose verification failed', async () => {
 })
 
 describe('the shrink guard', () => {
+  it.each([[[9000, 0, 0, 0, 0]], [[9000, 3, 0, 0, 0]]])(
+    'keeps the largest backup before a second loss while the first is unaccepted: %j',
+    async (sizes) => {
+      const { backUp, ids } = openRepository()
+      const taken: string[] = []
+      for (const keys of [10, 0, ...sizes]) taken.push(await backUp(keys, { hoursLater: 24 }))
+      expect(await ids()).toEqual([taken[0], taken[2], ...taken.slice(-2)])
+    },
+  )
+
+  it('does not keep a slightly larger backup that is too old to be compared again', async () => {
+    const { backUp, ids } = openRepository({ retention: { keepLast: 1 } })
+    await backUp(100)
+    const newest = await backUp(90, { hoursLater: 7 * 24 })
+    expect(await ids()).toEqual([newest])
+  })
+
   it('holds the same single recovery point however often the emptied source is backed up', async () => {
     const { backUp, ids, held, shrink } = openRepository()
     await backUp(3)
