@@ -5,7 +5,7 @@ import { chmod, mkdir } from 'node:fs/promises'
 import { Agent as HttpAgent, request as httpRequest } from 'node:http'
 import { Agent as HttpsAgent, request as httpsRequest } from 'node:https'
 import { join } from 'node:path'
-import { CreateBucketCommand, DeleteBucketCommand, S3Client } from '@aws-sdk/client-s3'
+import { CreateBucketCommand, DeleteBucketCommand, DeleteObjectCommand, ListObjectsV2Command, S3Client } from '@aws-sdk/client-s3'
 import type { Command } from '../../src/process/command.ts'
 import { type Certificate, makeCertificate } from './certificate.ts'
 import { findProgram, lookUp } from './find.ts'
@@ -37,7 +37,7 @@ export interface S3Server extends Server {
   secretAccessKey: string
   /** Creates the bucket; with objectLock it keeps versions and can hold retention. One that is there is fine. */
   createBucket(name: string, options?: { objectLock?: boolean }): Promise<void>
-  /** Of an empty one. */
+  /** Deletes a bucket without versioning, and up to 1,000 objects in it. */
   deleteBucket(name: string): Promise<void>
 }
 
@@ -68,7 +68,11 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
   const access = { endpoint, caFile, ...keys }
   const createBucket: S3Server['createBucket'] = (bucket, lock) => makeBucket(access, bucket, lock?.objectLock ?? false)
   const deleteBucket = (bucket: string) =>
-    withS3(access, async (client) => void (await client.send(new DeleteBucketCommand({ Bucket: bucket }))))
+    withS3(access, async (client) => {
+      const { Contents = [] } = await client.send(new ListObjectsV2Command({ Bucket: bucket }))
+      for (const { Key } of Contents) await client.send(new DeleteObjectCommand({ Bucket: bucket, Key }))
+      await client.send(new DeleteBucketCommand({ Bucket: bucket }))
+    })
   return { dir, port, ...access, createBucket, deleteBucket, ...server }
 }
 
