@@ -89,8 +89,9 @@ export function describeShrink({ measure, before, after, id, heldId }: Shrink): 
 /** Returns the command that accepts the shrink and releases its hold. */
 export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string => `holdfast accept-shrink ${source} ${heldId} --reason "…"`
 
-/** Returns the description followed by the command, for output that has no separate field for a command. */
-export const shrinkWarning = (source: string, shrink: Shrink): string => `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}`
+/** Returns the description followed by the commands to accept and to restore, for output that has no separate field for a command. */
+export const shrinkWarning = (source: string, shrink: Shrink): string =>
+  `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: holdfast restore ${source} ${shrink.heldId}`
 
 /** Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink. */
 export function chooseForRestore(points: readonly PointSummary[]): Choice | undefined {
@@ -99,7 +100,7 @@ export function chooseForRestore(points: readonly PointSummary[]): Choice | unde
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
   const { id: heldId = shrink.heldId } = findShrinkHold(points) ?? {}
-  const warning = `${choice.id} was taken after the source shrank. If that loss was an accident, restore ${heldId}`
+  const warning = `${choice.id} was taken after the source shrank. If that loss was an accident: holdfast restore ${chosen.source} ${heldId}`
   return { ...choice, warnings: [...choice.warnings, warning] }
 }
 

@@ -99,6 +99,6 @@ function mismatch(location: string, { name, id }: ExpectedRepository, found: str
     )
   return refuse(
     `${location} has the repository ID ${found}, but ${id} is expected`,
-    `${checkLocation}. To use this other repository: ${attach}`,
+    `${checkLocation}. To use this other repository: ${attach}. After a change of the ID, restart the workers`,
   )
 }

@@ -103,7 +103,7 @@ async function requireFit(client: Client, connection: string, source: string): P
       `Cannot restore ${object} in place: its role is not a superuser, and could not give the tables back to their owners`,
       {
         object,
-        next: `put a superuser into sources.${source}.connection, restart the worker (or holdfast dev), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
+        next: `put a superuser into sources.${source}.connection, restart the worker (or holdfast dev, then holdfast apply), and repeat this command; or restore to a new instance: holdfast restore ${source}`,
       },
     )
 }

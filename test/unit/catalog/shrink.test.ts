@@ -166,7 +166,7 @@ describe('the shrink guard', () => {
     const { backUp, accept, latest } = openRepository()
     const full = await backUp(10)
     const empty = await backUp(0)
-    expect(await latest()).toMatchObject({ id: empty, warnings: [expect.stringContaining(`restore ${full}`)] })
+    expect(await latest()).toMatchObject({ id: empty, warnings: [expect.stringContaining(`holdfast restore orders ${full}`)] })
     await accept(full)
     expect(await latest()).toMatchObject({ id: empty, warnings: [] })
   })
