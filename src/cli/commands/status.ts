@@ -25,11 +25,7 @@ export function addStatusCommands(program: Command, action: Action): void {
     .command('status')
     .description('show the health of every source, and the runs in progress')
     .option('--run <id>', 'show one run: its phase, its steps, and what it waits for')
-    .option(
-      '--repo-only',
-      'skip Temporal; failed backups, schedules and workers are then not checked',
-      false,
-    )
+    .option('--repo-only', 'skip Temporal; failed backups, schedules and workers are then not checked', false)
     .option('--window', 'show the recoverable window of physical sources, with its gaps', false)
     .action(
       action(async (context, o: Options) => {

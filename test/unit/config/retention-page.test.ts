@@ -6,9 +6,9 @@ import { parseConfig } from '../../../src/config/load.ts'
 import { retentionRules } from '../../../src/config/retention-rules.ts'
 
 const page = readFileSync(new URL('../../../docs/retention.md', import.meta.url), 'utf8')
-const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', classes = ''] = [...page.matchAll(/```yaml\n([\s\S]*?)```/g)].map(
-  ([, block]) => block ?? '',
-)
+const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', classes = ''] = [
+  ...page.matchAll(/```yaml\n([\s\S]*?)```/g),
+].map(([, block]) => block ?? '')
 
 /** The fragment with what it leaves out. */
 function whole(fragment: string) {
