@@ -51,6 +51,17 @@ export function parseCalendar(text: string): Calendar {
   return { ...timeOf(time, text), dayOfWeek: daysOf(first, text), comment: text }
 }
 
+/** The longest time between two runs of a calendar, in seconds. A month counts as 31 days, and clock changes are ignored. */
+export function longestInterval({ minute, hour, dayOfWeek, dayOfMonth }: Calendar): number {
+  if (typeof minute !== 'number') return minute.step * 60
+  if (typeof hour !== 'number') return hour.step * 3600
+  if (dayOfMonth !== undefined) return 31 * 86_400
+  if (dayOfWeek === undefined) return 86_400
+  const days = dayOfWeek.flatMap(({ start, end }) => daysFrom(DAYS.indexOf(start), DAYS.indexOf(end)))
+  const following = [...days.slice(1), Math.min(...days) + 7]
+  return Math.max(...following.map((day, index) => day - (days[index] ?? day))) * 86_400
+}
+
 function hourly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
   const minute = atMostOne(rest, text) ?? ':00'
   const found = /^:(\d\d)$/.exec(minute)

@@ -1,6 +1,6 @@
 /** Which points of a source get a copy in another repository now. Pure. */
 import type { PointKind } from './ids.ts'
-import { newestFirst, objectionTo } from './points.ts'
+import { newestFirst, newestOf, objectionTo } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention.ts'
 import { archiveOf } from './transitions.ts'
@@ -34,7 +34,7 @@ const MOST_NAMED = 50
 /** `here` are the points of the source, `there` those of the other repository that are of it. */
 export function chooseCopies(here: readonly PointSummary[], there: readonly PointSummary[], wish: CopyWish, now: Date): CopyChoice {
   const wanted = here
-    .filter(({ kind }) => (wish.kinds ? wish.kinds.includes(kind) : kind !== 'pre_restore'))
+    .filter(({ kind }) => isCopiedKind(kind, wish.kinds))
     .sort(newestFirst)
     .map((point) => ({ point, why: objectionTo(point, here) ?? archived(point, here, wish.thawed) }))
   const sound = wanted.flatMap(({ point, why }) => (why === undefined ? [point] : []))
@@ -49,6 +49,26 @@ export function chooseCopies(here: readonly PointSummary[], there: readonly Poin
     unnamed: Math.max(0, passedOver.length - MOST_NAMED),
     left: Math.max(0, points.length - wish.most),
   }
+}
+
+const isCopiedKind = (kind: PointKind, kinds: CopyWish['kinds']) => (kinds ? kinds.includes(kind) : kind !== 'pre_restore')
+
+/**
+ * The time (ISO 8601) since which a replica has lacked a recovery point that is newer than its own newest one.
+ * Undefined if the replica is up to date or empty. Recovery points that a copy run would skip do not count.
+ */
+export function behindSince(
+  primary: readonly PointSummary[],
+  replica: readonly PointSummary[],
+  kinds: CopyWish['kinds'],
+): string | undefined {
+  const newestCopy = newestOf(replica)
+  if (!newestCopy) return undefined
+  const eligible = primary.filter((point) => isCopiedKind(point.kind, kinds) && objectionTo(point, primary) === undefined)
+  const pending = eligible.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt)).sort(newestFirst)
+  if (pending.length === 0) return undefined
+  // Retention may have pruned older pending recovery points, unless the primary still has the original of the newest copy.
+  return has(primary, newestCopy.id) ? pending.at(-1)?.createdAt : newestCopy.createdAt
 }
 
 /** Of points that are older than the last of the newest nothing would be brought, whatever speaks against them. */

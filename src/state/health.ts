@@ -36,6 +36,7 @@ export const REASONS = {
   logUnreadable: { health: 'unknown', kind: 'log', topic: 'log' },
   logGap: { health: 'degraded', kind: 'log', topic: 'log' },
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },
+  replicaStale: { health: 'degraded', kind: 'stale', topic: 'replica' },
   replicaFailed: { health: 'degraded', kind: 'failing', topic: 'replica' },
   repositoryUnreachable: { health: 'unknown', kind: 'repository', topic: 'repository' },
   repositoryMismatch: { health: 'failing', kind: 'repository', topic: 'repository' },

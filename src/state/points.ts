@@ -3,8 +3,11 @@ import type { Catalog } from '../catalog/catalog.ts'
 import type { Problem } from '../catalog/generations.ts'
 import type { PublishedManifest } from '../catalog/manifests.ts'
 import { createSeen, type Seen } from '../catalog/survey.ts'
-import { copiesOf, placesToLook, repositoriesOf } from '../config/copies.ts'
-import type { Config } from '../config/schema.ts'
+import { type CopyTarget, copiesOf, placesToLook, repositoriesOf } from '../config/copies.ts'
+import type { Config, SourceConfig } from '../config/schema.ts'
+import { longestInterval, parseCalendar } from '../core/calendar.ts'
+import { behindSince } from '../core/copies.ts'
+import { seconds } from '../core/duration.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { firstOf } from '../core/places.ts'
 import { newestFirst } from '../core/points.ts'
@@ -29,6 +32,8 @@ export interface CopiesStatus {
   ageHours?: number
   /** Copies whose proof failed, and no later one has cleared it. */
   failed?: string[]
+  /** Present if a copy is overdue: the time (ISO 8601) since which the replica has been behind. */
+  staleSince?: string
 }
 
 export interface Places {
@@ -66,7 +71,7 @@ export async function surveyPlaces({ catalog }: Repositories, config: Config, so
     problems: surveys.flatMap(({ problems }) => problems),
     copies: Object.fromEntries(
       Object.entries(config.sources).flatMap(([name, one]) => {
-        const copies = copiesOf(one).flatMap(({ to }) => copiesStatus(to, name, found.get(to)) ?? [])
+        const copies = copiesOf(one).map((target) => copiesStatus(target, name, one, found))
         return copies.length > 0 && (source === undefined || source === name) ? [[name, copies]] : []
       }),
     ),
@@ -103,16 +108,27 @@ function eachOnce(found: ReadonlyMap<string, readonly PointSummary[]>, { sources
 
 const byName = (a: PointSummary, b: PointSummary): number => (a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1)
 
-function copiesStatus(repository: string, source: string, all: readonly PointSummary[] | undefined): CopiesStatus | undefined {
-  if (!all) return undefined
-  const points = all.filter((point) => point.source === source).sort(newestFirst)
+/** Time allowed for a copy after it was due, if the source has no `freshness`. */
+const DEFAULT_COPY_DELAY = '1d'
+
+function copiesStatus(
+  { to, kinds, schedule }: CopyTarget,
+  source: string,
+  { repository, freshness = DEFAULT_COPY_DELAY }: SourceConfig,
+  found: ReadonlyMap<string, readonly PointSummary[]>,
+): CopiesStatus {
+  const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
+  const points = pointsIn(to)
   const [newest] = points
   const failed = standingFailures(points).map(({ id }) => id)
+  const since = behindSince(pointsIn(repository), points, kinds)
+  const allowedSeconds = seconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
   return {
-    repository,
+    repository: to,
     points: points.length,
     ...(newest && { newest: newest.id, ageHours: (Date.now() - Date.parse(newest.createdAt)) / 3_600_000 }),
     ...(failed.length > 0 && { failed }),
+    ...(since !== undefined && Date.now() - Date.parse(since) > allowedSeconds * 1000 && { staleSince: since }),
   }
 }
 

@@ -33,7 +33,7 @@ export function* findReasons(observed: Observations, now: number): Generator<Sco
   const isMisplaced = ({ points, repositories }: SourceFacts) =>
     points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
   for (const facts of observed.sources.filter((one) => !one.isUnknown && !isMisplaced(one)))
-    for (const reason of [...backupReasons(facts, observedAt), ...logReasons(facts), ...replicaReasons(facts)])
+    for (const reason of [...backupReasons(facts, observedAt), ...logReasons(facts), ...replicaReasons(facts, observedAt)])
       yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
@@ -79,10 +79,14 @@ function* logReasons({ logGaps = 0, windowProblem: detail }: SourceFacts): Gener
   if (logGaps > 0) yield { code: 'logGap', text: `The archived log has ${plural(logGaps, 'gap')}`, command: 'holdfast status --window' }
 }
 
-function* replicaReasons({ source, points, copies = [] }: SourceFacts): Generator<SourceReason> {
-  for (const { repository, newest, failed = [] } of copies) {
+function* replicaReasons({ source, points, copies = [] }: SourceFacts, now: number): Generator<SourceReason> {
+  for (const { repository, newest, failed = [], staleSince } of copies) {
     const command = `holdfast copy ${source} --to ${repository}`
     if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
+    if (staleSince !== undefined) {
+      const text = `The replica ${repository} has been behind for ${span((now - Date.parse(staleSince)) / 1000)}`
+      yield { code: 'replicaStale', text, command }
+    }
     for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
   }
 }

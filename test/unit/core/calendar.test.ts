@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { parseCalendar } from '../../../src/core/calendar.ts'
+import { longestInterval, parseCalendar } from '../../../src/core/calendar.ts'
 
 const hours = { start: 0, end: 23, step: 1 }
 
@@ -80,4 +80,17 @@ describe('a calendar', () => {
       }),
     )
   })
+})
+
+it.each([
+  ['every 15m', 0.25],
+  ['hourly', 1],
+  ['every 6h', 6],
+  ['daily', 24],
+  ['Mon-Sat 02:00', 48],
+  ['Fri-Mon 02:00', 96],
+  ['weekly', 168],
+  ['monthly', 744],
+])('the longest interval of "%s" is %d hours', (calendar, hours) => {
+  expect(longestInterval(parseCalendar(calendar))).toBe(hours * 3600)
 })

@@ -33,6 +33,7 @@ const CASES: [Reason['code'] | 'none', State, Health, Health | undefined, number
   ['logUnreadable', source({ windowProblem: 'no stanza' }), 'unknown', 'unknown', 3],
   ['logGap', source({ logGaps: 2 }), 'degraded', 'degraded', 3],
   ['replicaMissing', source({ copies: [{ repository: 'dr', points: 0 }] }), 'degraded', 'degraded', 3],
+  ['replicaStale', source({ copies: [{ repository: 'dr', points: 1, newest: 'p1', staleSince: AT }] }), 'degraded', 'degraded', 3],
   ['replicaFailed', source({ copies: [{ repository: 'dr', points: 1, newest: 'p1', failed: ['p1'] }] }), 'degraded', 'degraded', 3],
   ['repositoryUnreachable', { ...source({ isUnknown: true, points: 0 }), silent: { hot: 'timeout' } }, 'unknown', 'unknown', 8],
   ['repositoryUnreachable', { ...source({ repositories: ['hot', 'dr'] }), silent: { hot: 'timeout' } }, 'unknown', 'unknown', 3],
