@@ -33,6 +33,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
   const memory = createMemoryStore()
   const store: Store = { ...memory, head: (key) => memory.head(key).then((found) => found && { ...found, ...info }) }
   const catalog = catalogOn(store)
+  const preflight = vi.fn(async () => ({ versions: {}, findings: [] }))
   const backUp = async (kind: PointKind, tables = ['same']): Promise<Manifest> => {
     vi.setSystemTime(Date.now() + 86_400_000)
     const services = {
@@ -42,6 +43,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
       limits: () => ({}),
       driver: async () => ({
         capabilities: { sharesObjects: true, incremental },
+        preflight,
         capture: (_: unknown, request: CaptureRequest) => storeTables(store, tables, request),
       }),
     } as unknown as Services
@@ -52,8 +54,14 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
   }
   const failVerification = async (manifest: Manifest) =>
     catalog.appendProof(proofOf(manifest, (await catalog.readManifest(source, manifest.id)).digest, { ok: false }))
-  return { store, catalog, backUp, failVerification }
+  return { store, catalog, backUp, failVerification, preflight }
 }
+
+it('the capture does not repeat the preflight, which the workflow has already run', async () => {
+  const { backUp, preflight } = daily()
+  await backUp('scheduled')
+  expect(preflight).not.toHaveBeenCalled()
+})
 
 describe('a dump', () => {
   it('keeps at most one older dump from being pruned, whichever tables change on which days', async () => {
