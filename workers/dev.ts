@@ -1,4 +1,5 @@
 /** `holdfast dev`: a Temporal server, a worker in every role and the page, in one process tree; Ctrl-C stops them all. */
+import { once } from 'node:events'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { connect } from 'node:net'
 import { homedir, tmpdir } from 'node:os'
@@ -170,7 +171,8 @@ function allRoles({ sources, failoverGroups }: Config): string {
   return ['control', 'data', ...new Set(hosts.map((host) => `host:${host}`))].join(',')
 }
 
-const stopped = (signal: AbortSignal) => new Promise<void>((resolve) => signal.addEventListener('abort', () => resolve(), { once: true }))
+/** Also resolves if the signal arrived while the worker or the page was starting. */
+const stopped = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
 
 const ended = (address: string, said: string) =>
   new HoldfastError('TEMPORAL_UNREACHABLE', `The Temporal server at ${address} stopped: ${said || 'it printed no reason'}`, {

@@ -54,14 +54,17 @@ it('the four commands of the README lead from a clone to a verified backup of a 
   const port = await freePort()
   await writeFile(config, (await readFile(config, 'utf8')).replace('127.0.0.1:7233', `127.0.0.1:${port}`))
 
-  const server = spawn('sh', ['-c', `exec ${dev}`], { cwd: ROOT, env, stdio: ['ignore', 'pipe', 'inherit'] })
+  const devOnFreePort = dev.replace(/\bdev\b/, `dev --ui-port ${await freePort()}`)
+  const server = spawn('sh', ['-c', `exec ${devOnFreePort}`], { cwd: ROOT, env, stdio: ['ignore', 'pipe', 'pipe'] })
   let said = ''
-  server.stdout.on('data', (chunk) => {
-    said += chunk
-  })
+  for (const stream of [server.stdout, server.stderr])
+    stream.on('data', (chunk) => {
+      said += chunk
+    })
   const ended = new Promise<number | null>((resolve) => server.once('close', resolve))
   try {
-    await until(() => said.includes('Ctrl-C'), { timeoutMs: 180_000, what: `${dev} to be ready` })
+    await until(() => said.includes('Ctrl-C') || server.exitCode !== null, { timeoutMs: 180_000, what: `${dev} to be ready` })
+    expect(server.exitCode, said).toBeNull()
     const { stdout } = await shell(backup)
     expect(stdout).toMatch(/^Verification \(full\): passed$/m)
   } finally {
