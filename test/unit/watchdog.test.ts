@@ -1,6 +1,9 @@
 /** The progress watchdog ends an attempt that is stuck, and leaves one alone that works or waits its turn. */
+import { mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { Context } from '@temporalio/activity'
-import { afterEach, describe, expect, test, vi } from 'vitest'
+import { afterEach, describe, expect, onTestFinished, test, vi } from 'vitest'
 import { type RunningContext, withProgress } from '../../activities/context.ts'
 import { withWatchdog } from '../../activities/watchdog.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -9,6 +12,7 @@ import { listStage } from '../../src/drivers/raft-cluster/stage.ts'
 import { createTurns } from '../../src/pipeline/turns.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { groupAlive } from '../../src/process/group.ts'
+import { readChunks } from '../../src/process/local-files.ts'
 import { createUsageProbe } from '../../src/process/usage.ts'
 import { until } from '../../src/process/wait.ts'
 import { allowSilence, noteProgress } from '../../src/process/watchdog.ts'
@@ -79,6 +83,18 @@ describe('with a simulated clock', () => {
     const outcomes = Promise.all([attempt(() => turns.run(never)), attempt(() => turns.run(async () => 'done'))])
     await vi.advanceTimersByTimeAsync(60 * MINUTE)
     expect(await Promise.race([outcomes, pause(0), vi.advanceTimersByTimeAsync(1)])).toMatchObject([{ code: 'STALLED' }, 'done'])
+  })
+
+  test('counts the chunks of a local file that is being read', async () => {
+    const dir = await mkdtemp(join(tmpdir(), 'holdfast-watchdog-'))
+    onTestFinished(() => rm(dir, { recursive: true }))
+    await writeFile(join(dir, 'large'), Buffer.alloc(4 * 1024 * 1024))
+    vi.useFakeTimers()
+    const outcome = await attempt(async () => {
+      for await (const _ of readChunks(join(dir, 'large'))) await vi.advanceTimersByTimeAsync(10 * MINUTE)
+      return 'done'
+    })
+    expect(outcome).toBe('done')
   })
 
   test('allows silence only up to its limit', async () => {

@@ -1,6 +1,6 @@
 /** What a restore would change in a live tree: the point beside what stands there. Reads, and changes nothing. */
-import { createReadStream } from 'node:fs'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { readChunks } from '../../process/local-files.ts'
 import type { Difference } from '../driver.ts'
 import { sideBySide } from './compare.ts'
 import type { Entry } from './entries.ts'
@@ -78,7 +78,7 @@ async function sameFile(root: string, { path, target = path }: Entry): Promise<b
   return one !== undefined && other !== undefined && one.ino === other.ino && one.dev === other.dev
 }
 
-const read = (root: string, { path }: Entry): AsyncIterable<Buffer> => createReadStream(below(root, path), { highWaterMark: 256 * 1024 })
+const read = (root: string, { path }: Entry): AsyncIterable<Buffer> => readChunks(below(root, path))
 
 async function digestBelow(root: string, entry: Entry): Promise<string> {
   const hasher = new Blake3Hasher()

@@ -1,11 +1,12 @@
 /** The archive of the cluster's log: which entries it has, where some are missing, and how a replay gets its segments. */
-import { copyFile, mkdir, readdir, stat } from 'node:fs/promises'
+import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { byEntries, entriesOf, type Gap } from '../../core/log.ts'
 import type { LogSegment } from '../../core/log-expiry.ts'
 import type { Windows } from '../../core/planning.ts'
 import type { Manifest } from '../../core/records.ts'
+import { copyLargeFile } from '../../process/local-files.ts'
 import { type Held, heldIn } from '../../wal/contents.ts'
 import { readWhole } from '../../wal/elsewhere.ts'
 import { fetchWal } from '../../wal/fetch.ts'
@@ -103,7 +104,7 @@ async function fromFolder(dir: string, names: string): Promise<WalArchive> {
     segments: inOrder(segments),
     damaged: [],
     times: async ({ archivedAt }) => ({ archivedAt, wholeUntil: archivedAt }),
-    fetch: (segment, into) => copyFile(join(dir, segment.name), join(into, segment.name)),
+    fetch: (segment, into) => copyLargeFile(join(dir, segment.name), join(into, segment.name)),
   }
 }
 

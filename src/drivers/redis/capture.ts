@@ -3,11 +3,12 @@
  * described and exported from there. So what stands beside the RDB is of exactly its moment, whatever is written meanwhile.
  */
 import { createReadStream } from 'node:fs'
-import { copyFile, link, rm } from 'node:fs/promises'
+import { link, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
 import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
+import { copyLargeFile } from '../../process/local-files.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import { sumFacts } from '../common/counts.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
@@ -88,7 +89,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
 
 async function bringRdb(work: Work, context: DriverContext, dir: string, { file }: Snapshot): Promise<void> {
   if (file === undefined) return fetchByReplication(work.config, await work.server(), rdbOf(dir), context)
-  await link(String(file), rdbOf(dir)).catch(() => copyFile(String(file), rdbOf(dir)))
+  await link(String(file), rdbOf(dir)).catch(() => copyLargeFile(String(file), rdbOf(dir)))
 }
 
 interface AroundRdb {

@@ -1,7 +1,8 @@
 /** How the RDB comes out of the server: over the replication protocol, or as the file that it saves. */
-import { copyFile, link, rename, rm, stat } from 'node:fs/promises'
+import { link, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { copyLargeFile } from '../../process/local-files.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
@@ -106,7 +107,7 @@ export async function keepSaved(
   if (found.mtimeMs < savedAfter - 1_000) throw unfit(saved, `it was not written by the save, but at ${found.mtime.toISOString()}`)
   const partial = `${into}.partial`
   await rm(partial, { force: true })
-  await link(saved, partial).catch(() => copyFile(saved, partial))
+  await link(saved, partial).catch(() => copyLargeFile(saved, partial))
   await rename(partial, into)
 }
 

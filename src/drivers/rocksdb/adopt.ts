@@ -1,11 +1,11 @@
 /** Backups of a store's own manager, `<id>/data` beside `<id>/metadata.json`, as points: what the metadata says is taken over. */
-import { createReadStream } from 'node:fs'
 import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { z } from 'zod'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
+import { readChunks } from '../../process/local-files.ts'
 import { isOfFile, requirePaths, statOn } from '../common/files-below.ts'
 import type { Adoption, ArtifactSink, Captured, DriverContext, FoundBackup, FoundBackups } from '../driver.ts'
 import { capture } from './capture.ts'
@@ -125,9 +125,9 @@ async function digestsOf(folder: string, { signal, onProgress }: DriverContext):
   const files: DigestedFile[] = []
   for (const file of await filesOf(folder)) {
     const own = new Blake3Hasher()
-    for await (const chunk of createReadStream(join(folder, file.name), { highWaterMark: 1024 * 1024, signal })) {
-      own.update(chunk as Buffer)
-      all.update(chunk as Buffer)
+    for await (const chunk of readChunks(join(folder, file.name), signal)) {
+      own.update(chunk)
+      all.update(chunk)
     }
     files.push({ ...file, blake3: own.digest('hex') })
     onProgress({ phase: 'look', parts: files.length })

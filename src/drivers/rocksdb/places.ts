@@ -1,8 +1,9 @@
 /** Where the driver puts what it makes: names derived from the point, so that a later try finds what an earlier one left. */
-import { copyFile, link, lstat, mkdir, readdir, rm, rmdir, stat, writeFile } from 'node:fs/promises'
+import { link, lstat, mkdir, readdir, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import type { Stats } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
+import { copyLargeFile } from '../../process/local-files.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 
@@ -70,13 +71,13 @@ const WRITTEN_ONCE = /\.(sst|blob)$/
 export async function shareFiles(names: readonly string[], from: string, to: string): Promise<void> {
   for (const name of names) {
     await mkdir(dirname(join(to, name)), { recursive: true, mode: 0o700 })
-    await (WRITTEN_ONCE.test(name) ? linkOrCopy : copyFile)(join(from, name), join(to, name))
+    await (WRITTEN_ONCE.test(name) ? linkOrCopy : copyLargeFile)(join(from, name), join(to, name))
   }
 }
 
 async function linkOrCopy(from: string, to: string): Promise<void> {
   await link(from, to).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'EXDEV' || error.code === 'EPERM') return copyFile(from, to)
+    if (error.code === 'EXDEV' || error.code === 'EPERM') return copyLargeFile(from, to)
     throw error
   })
 }

@@ -1,7 +1,8 @@
 /** The write-ahead log (WAL) and the OPTIONS file of a database, which `ldb checkpoint` does not reliably copy. */
-import { copyFile, readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
+import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
+import { copyLargeFile } from '../../process/local-files.ts'
 import { exists } from './places.ts'
 
 const WAL_FILE = /^(\d+)\.log$/
@@ -69,7 +70,7 @@ export async function copyWal(path: string, checkpoint: string): Promise<void> {
     // An existing file may be a hard link to the source's file, and must not be overwritten in place.
     await rm(join(checkpoint, name), { force: true })
     // A file can only disappear after a flush, which the caller detects in the MANIFEST.
-    await unlessMissing(copyFile(join(walDir, name), join(checkpoint, name)))
+    await unlessMissing(copyLargeFile(join(walDir, name), join(checkpoint, name)))
   }
 }
 

@@ -1,9 +1,9 @@
 /** A bundle on the disk: one history after the other, never all of them in memory. */
-import { createReadStream } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
+import { readChunks } from '../../process/local-files.ts'
 import { extentOf, type IndexLine, indexPart } from './records.ts'
 
 /** Where a restore puts a bundle. */
@@ -17,9 +17,9 @@ export async function* readBundle(file: string): AsyncGenerator<Buffer> {
   let held: Buffer = Buffer.alloc(0)
   const chunks: Buffer[] = []
   let more = 0
-  for await (const chunk of createReadStream(file, { highWaterMark: 1024 * 1024 })) {
-    chunks.push(chunk as Buffer)
-    more += (chunk as Buffer).length
+  for await (const chunk of readChunks(file)) {
+    chunks.push(chunk)
+    more += chunk.length
     if (more < missing(held)) continue
     held = Buffer.concat([held, ...chunks.splice(0)])
     more = 0

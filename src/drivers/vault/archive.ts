@@ -1,9 +1,9 @@
 /** A raft snapshot read while it passes: its members, whose SHA-256 have to be those that the server wrote beside them. */
 import { createHash, type Hash } from 'node:crypto'
 import { once } from 'node:events'
-import { createReadStream } from 'node:fs'
 import { createGunzip, type Gunzip } from 'node:zlib'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { readChunks } from '../../process/local-files.ts'
 import { passTar } from '../files/tar-reader.ts'
 
 export interface SnapshotFacts {
@@ -40,7 +40,7 @@ export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: Sna
 /** Of a file that is whole. */
 export async function factsOfFile(file: string): Promise<SnapshotFacts> {
   let facts: SnapshotFacts | undefined
-  const passing = checked(createReadStream(file) as AsyncIterable<Buffer>, (found) => {
+  const passing = checked(readChunks(file), (found) => {
     facts = found
   })
   for await (const chunk of passing) void chunk
