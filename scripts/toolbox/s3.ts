@@ -25,6 +25,8 @@ export interface S3Options {
   port?: number
   /** Given again at a second start on the same folder; made up by default. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
+  /** The credentials may only read and list. Only with `program: 'weed'`. */
+  isReadOnly?: boolean
 }
 
 export interface S3Server extends Server {
@@ -55,7 +57,7 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
     secretAccessKey: randomBytes(20).toString('hex'),
   }
   const endpoint = `${tls ? 'https' : 'http'}://127.0.0.1:${port}`
-  const gateway = { dir, port, certificate, ...keys }
+  const gateway = { dir, port, certificate, isReadOnly: options.isReadOnly, ...keys }
   const server = await startServer({
     what: `the S3 server on ${endpoint}`,
     command: name === 'weed' ? await seaweedCommand(program, gateway) : versityCommand(program, gateway),

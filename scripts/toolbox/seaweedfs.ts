@@ -12,6 +12,8 @@ export interface GatewayOptions {
   certificate: Certificate | undefined
   accessKeyId: string
   secretAccessKey: string
+  /** The key may only read and list. */
+  isReadOnly?: boolean | undefined
 }
 
 /** Without them a newer version listens on a fixed port, and makes a bucket of every misspelt name. Older ones refuse to start with them. */
@@ -20,7 +22,8 @@ const NEWER = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
 /** Its other ports are taken anew at each start: nobody else asks them. */
 export async function seaweedCommand(program: string, options: GatewayOptions): Promise<Command> {
   const { dir, port, certificate, accessKeyId: accessKey, secretAccessKey: secretKey } = options
-  const identity = { name: 'root', credentials: [{ accessKey, secretKey }], actions: ['Admin', 'Read', 'Write', 'List', 'Tagging'] }
+  const actions = options.isReadOnly ? ['Read', 'List'] : ['Admin', 'Read', 'Write', 'List', 'Tagging']
+  const identity = { name: 'root', credentials: [{ accessKey, secretKey }], actions }
   const identities = join(dir, 'identities.json')
   await writeFile(identities, JSON.stringify({ identities: [identity] }), { mode: 0o600 })
   const ports: string[] = []
