@@ -1,7 +1,6 @@
 /**
  * `npm run matrix`: the quickstart and a restore in place with each PostgreSQL that can be had here. Goes on after a failure, and
- * writes into the README what was tested on what. `npm run matrix -- 17 18` is for some versions only. `--today` is for
- * continuous integration: each day the next version, nothing is written, and a version that cannot be installed is skipped.
+ * writes into the README what was tested on what. `npm run matrix -- 17 18` is for some versions only.
  */
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
@@ -38,25 +37,21 @@ await ensureToolbox({ only: PAIR, signal: stop.signal })
 const own = String(Number.parseInt(await versionOf(join(POSTGRES_BIN, 'postgres')), 10))
 const others = PROGRAMS.flatMap(({ name }) => /^postgres-(\d+)$/.exec(name)?.[1] ?? [])
 const all = [...new Set([own, ...others])].sort()
-const isDaily = process.argv.includes('--today')
-const chosen = isDaily ? [all[Math.floor(Date.now() / 86_400_000) % all.length]] : process.argv.slice(2)
+const chosen = process.argv.slice(2)
 let failed = false
 for (const major of all) {
   if (stop.signal.aborted || (chosen.length > 0 && !chosen.includes(major))) continue
-  let isInstalled = false
   try {
     if (major !== own) await install(major)
-    isInstalled = true
     const { ok, row } = await test(major)
     if (!ok) failed = true
-    if (!isDaily) await write(major, row)
+    await write(major, row)
   } catch (error) {
-    const isSkipped = isDaily && !isInstalled
-    if (!isSkipped) failed = true
-    process.stdout.write(`${isSkipped ? 'skipped: ' : ''}PostgreSQL ${major}: ${messageOf(error)}\n`)
+    failed = true
+    process.stdout.write(`PostgreSQL ${major}: ${messageOf(error)}\n`)
   }
 }
-if (!isDaily) process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
+process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
 process.exitCode = stop.signal.aborted ? 130 : failed ? 1 : 0
 
 async function test(major: string): Promise<{ ok: boolean; row: string }> {
