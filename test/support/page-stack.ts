@@ -1,0 +1,42 @@
+/** The web page with a real PostgreSQL source named `shop`, a Temporal server and a worker. */
+import type { OpenSample } from '../../scripts/sources/sample.ts'
+import { createCluster } from '../../scripts/toolbox/postgres.ts'
+import { createToken } from '../../src/access/tokens.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import { reconcileSchedules } from '../../src/temporal/schedules.ts'
+import { startPage } from '../../src/web/serve.ts'
+import { openServices } from '../../workers/services.ts'
+import { openSourceStack } from './source-stack.ts'
+
+export type PageStack = Awaited<ReturnType<typeof openPageStack>>
+
+/** The source has a table `orders` with 1,000 rows. `tokens` has a viewer (`vi`), an operator (`op`) and an agent (`bot`). */
+export async function openPageStack() {
+  const cluster = await createCluster({ dbname: 'shop' })
+  await cluster.query('create table orders as select i as id, md5(i::text) as note from generate_series(1, 1000) i', 'shop')
+  const openShop: OpenSample = async () => {
+    const nothing = async () => {}
+    return {
+      driver: 'postgres-logical',
+      config: { connection: cluster.connection('shop') },
+      env: {},
+      contents: async () => JSON.stringify(await cluster.query('select count(*) from orders', 'shop')),
+      change: nothing,
+      destroy: nothing,
+      leftovers: async () => [],
+      close: () => cluster.destroy(),
+    }
+  }
+  const stack = await openSourceStack({ shop: openShop })
+  const config = await loadConfig(stack.configFile)
+  const { tokensFile } = config.access
+  const tokens = {
+    vi: await createToken(tokensFile, { name: 'vi', role: 'viewer' }),
+    op: await createToken(tokensFile, { name: 'op', role: 'operator' }),
+    bot: await createToken(tokensFile, { name: 'bot', role: 'operator', agent: true }),
+  }
+  await reconcileSchedules(stack.client, config, { dryRun: false })
+  const page = await startPage({ services: openServices(config), config, port: 0 })
+  const close = () => page.stop().finally(() => stack.close())
+  return { cluster, stack, page, tokens, close }
+}
