@@ -2,25 +2,31 @@ import { defineConfig } from 'vitest/config'
 import { LongestFirst } from './scripts/testing/order.ts'
 
 const SLOW = 'test/**/*.slow.test.ts'
+const UNIT = 'test/unit/**/*.test.ts'
+const WORKFLOWS = 'test/workflows/**/*.test.ts'
+const globalSetup = ['scripts/testing/shared-temporal.ts']
 
 export default defineConfig({
   test: {
     setupFiles: ['scripts/testing/cpu-time.ts'],
+    // Node imports the TypeScript itself, as in production, and reuses its compile cache. `vi.mock` is therefore unavailable.
+    experimental: { viteModuleRunner: false, nodeLoader: false },
     // These end a test that hangs. A busy machine has taken more than two minutes for one that did not.
     testTimeout: 240_000,
     hookTimeout: 300_000,
     expect: { poll: { timeout: 30_000 } },
     pool: 'forks',
-    // A file that has servers waits for them half of its time, or more: twice the two cores that this is meant for.
-    maxWorkers: 4,
+    // Test files spend most of their time waiting for servers and timers. Six keep two cores busy.
+    maxWorkers: 6,
     // Of the tests of one file that run at once: other files run beside it.
     maxConcurrency: 2,
     sequence: { sequencer: LongestFirst },
     projects: [
-      { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: ['test/unit/**', SLOW], isolate: true } },
-      // They leave no state in their process: what they import, a third of their time, is loaded once for many of them.
-      { extends: true, test: { name: 'unit', include: ['test/unit/**/*.test.ts'], exclude: [SLOW], isolate: false } },
-      { extends: true, test: { name: 'slow', include: [SLOW], isolate: true } },
+      { extends: true, test: { name: 'servers', include: ['test/**/*.test.ts'], exclude: [UNIT, WORKFLOWS, SLOW] } },
+      // These two leave no state in their process, so several files share one process and its loaded modules.
+      { extends: true, test: { name: 'workflows', include: [WORKFLOWS], exclude: [SLOW], isolate: false, globalSetup } },
+      { extends: true, test: { name: 'unit', include: [UNIT], exclude: [SLOW], isolate: false } },
+      { extends: true, test: { name: 'slow', include: [SLOW], globalSetup } },
     ],
   },
 })

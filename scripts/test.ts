@@ -26,8 +26,7 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 
 const isSlow = process.argv[2] === '--slow'
 const vitestArgs = process.argv.slice(isSlow ? 3 : 2)
-// Most workflow tests of the fast suite wait for timers, so more files than usual are needed to keep two cores busy.
-const suiteArgs = isSlow ? ['--project=slow'] : ['--project=servers', '--project=unit', '--maxWorkers=6']
+const suiteArgs = [isSlow ? '--project=slow' : '--project=!slow']
 
 try {
   const startedAt = Date.now()

@@ -18,7 +18,8 @@ export function checkSources(root: string, signal: AbortSignal): Promise<Check[]
     return { name, ok: result.exitCode === 0, output: clipped(`${result.stdout}${result.stderr}`.trim()) }
   }
   return Promise.all([
-    check('types (tsc -p .)', bin('tsc'), '-p', '.', '--pretty', 'false'),
+    // Each further checker repeats much of the work, and the other checks already use the second core.
+    check('types (tsc -p .)', bin('tsc'), '-p', '.', '--checkers', '1', '--pretty', 'false'),
     check('style (biome check .)', bin('biome'), 'check', '.', '--colors=off', '--max-diagnostics=30'),
     check('import arrows (scripts/lint)', process.execPath, join(root, 'scripts', 'lint', 'main.ts')),
   ])

@@ -27,6 +27,16 @@ export interface TemporalServer extends Server {
   namespace: 'default'
 }
 
+const DYNAMIC_CONFIG = {
+  'system.enableActivityEagerExecution': 'true',
+  // Further partitions only add forwarding on a single node.
+  'matching.numTaskqueueReadPartitions': '1',
+  'matching.numTaskqueueWritePartitions': '1',
+  // By default, no timer fires earlier than a second after it was created.
+  'history.timerProcessorMaxTimeShift': '"100ms"',
+  'system.namespaceCacheRefreshInterval': '"1s"',
+}
+
 /** Starts the server; resolves once it serves the namespace with all search attributes. */
 export async function startTemporal(options: TemporalOptions = {}): Promise<TemporalServer> {
   const program = findProgram('temporal')
@@ -37,7 +47,8 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
   const address = `${ip}:${port}`
   const server = await startServer({
     what: `the Temporal server on ${address}`,
-    command: { program, args: await argumentsOf(options, ip, port, uiPort) },
+    // Fewer garbage collections: the server is a quarter of the CPU time of the tests.
+    command: { program, args: await argumentsOf(options, ip, port, uiPort), env: { GOGC: '300' } },
     logFile: join(dir, 'temporal.log'),
     answers: () => serves(address, Object.keys(options.searchAttributes ?? {})),
     code: 'TEMPORAL_UNREACHABLE',
@@ -47,7 +58,7 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
 }
 
 async function argumentsOf(options: TemporalOptions, ip: string, port: number, uiPort: number | undefined): Promise<string[]> {
-  const dynamic = { 'system.enableActivityEagerExecution': 'true', ...options.dynamicConfig }
+  const dynamic = { ...DYNAMIC_CONFIG, ...options.dynamicConfig }
   return [
     ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--log-level', 'error'],
     // Left alone, these two take a random port of the kernel's range, which another server of ours may have been promised.

@@ -44,9 +44,10 @@ function rootMessage(error: unknown): string {
 }
 
 async function show(stage: Stage, workflowId: string): Promise<string> {
-  const args = ['workflow', 'show', '--address', stage.server.address, '--workflow-id', workflowId, '--output', 'json']
+  const { address, namespace } = stage.temporal
+  const args = ['workflow', 'show', '--address', address, '--namespace', namespace, '--workflow-id', workflowId, '--output', 'json']
   const { stdout } = await run({ program: findProgram('temporal'), args }, { maxOutputBytes: 64 * 1024 * 1024 })
-  return withoutMachine(stdout)
+  return withoutMachine(stdout.replaceAll(namespace, 'default'))
 }
 
 /** Where it was recorded is nobody's business: no host, no process, no path. */

@@ -1,7 +1,7 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { bundleWorkflowCode, DefaultLogger, Runtime, Worker } from '@temporalio/worker'
+import { bundleWorkflowCode, DefaultLogger, type ReplayResult, Runtime, Worker } from '@temporalio/worker'
 import { DeterminismViolationError } from '@temporalio/workflow'
 import { beforeAll, describe, expect, test } from 'vitest'
 import * as workflows from '../../workflows/index.ts'
@@ -32,8 +32,16 @@ test('there is a recorded run of every workflow', () => {
 })
 
 describe('a recorded run goes on with the workflows of today; after a wanted change: node test/replay/record.ts', () => {
-  test.each(NAMES)('%s', async (name) => {
-    await Worker.runReplayHistory({ workflowBundle: today }, read(name), name)
+  const results = new Map<string, ReplayResult>()
+  beforeAll(async () => {
+    // One worker replays all histories, because creating a worker costs more than a replay.
+    const histories = NAMES.map((name) => ({ workflowId: name, history: read(name) }))
+    for await (const result of Worker.runReplayHistories({ workflowBundle: today }, histories)) results.set(result.workflowId, result)
+  })
+
+  test.each(NAMES)('%s', (name) => {
+    expect(results.has(name)).toBe(true)
+    expect(results.get(name)?.error).toBeUndefined()
   })
 })
 

@@ -19,7 +19,7 @@ beforeAll(async () => {
   configFile = join(dir, 'holdfast.yaml')
   await writeFile(
     configFile,
-    `temporal: { address: "${stage.server.address}" }
+    `temporal: ${JSON.stringify(stage.temporal)}
 repositories: { main: { type: folder, path: ${dir} } }
 encryption: { recipients: [age1qyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqs3290gq] }
 signing: { keyId: ops, publicKeys: { ops: 11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo= } }

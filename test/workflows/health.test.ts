@@ -28,7 +28,7 @@ beforeAll(async () => {
   // Twelve hours from now, so that the schedule does not fire during the test.
   const calendar = `daily ${new Date(Date.now() + 12 * 3_600_000).toISOString().slice(11, 16)}`
   const config = {
-    temporal: { address: stage.server.address },
+    temporal: stage.temporal,
     repositories: { hot: { type: 'folder', path: dir } },
     encryption: { recipients: ['age1x'], check: false },
     signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },

@@ -242,7 +242,7 @@ onStage('the check opens the oldest point of every source, and fails the day tha
 
 async function statusText(): Promise<string> {
   const file = join(dir, 'holdfast.yaml')
-  await writeFile(file, JSON.stringify({ ...configOf({ recipients: [next] }), temporal: { address: stage.server.address } }))
+  await writeFile(file, JSON.stringify({ ...configOf({ recipients: [next] }), temporal: stage.temporal }))
   const streams = catchStreams()
   const unused = async () => {}
   await createProgram({ serve: unused, dev: unused, openServices }, streams).run(['--config', file, 'status'])

@@ -40,7 +40,7 @@ beforeEach(async () => {
   await prove(FAILED, { depth: 'full', ok: false })
   await writeFile(
     join(dir, 'holdfast.yaml'),
-    `temporal: { address: "${stage.server.address}" }
+    `temporal: ${JSON.stringify(stage.temporal)}
 repositories: { main: { type: folder, path: repository } }
 encryption: { recipients: [age1qyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqs3290gq] }
 signing: { keyId: ${SIGNING.keyId}, publicKeys: { ${SIGNING.keyId}: "${SIGNING.publicKey}" } }

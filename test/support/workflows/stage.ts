@@ -1,26 +1,22 @@
 /** A stage for workflows: a real server and real workers, with activities that a test writes. Hosts answer on their own queues. */
+import { randomUUID } from 'node:crypto'
 import { Client, Connection } from '@temporalio/client'
+import { msToTs } from '@temporalio/common/lib/time.js'
 import { DefaultLogger, NativeConnection, Runtime } from '@temporalio/worker'
 import { createLockActivities } from '../../../activities/lock.ts'
-import { startTemporal, type TemporalServer } from '../../../scripts/toolbox/temporal.ts'
+import { SHARED_TEMPORAL_VARIABLE } from '../../../scripts/testing/shared-temporal.ts'
+import { startTemporal } from '../../../scripts/toolbox/temporal.ts'
+import { registerSearchAttributes } from '../../../src/temporal/search-attributes.ts'
 import { type Fakes, type StageWorkers, startStageWorkers } from './workers.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
 export type { Fakes }
 
-export const ATTRIBUTES = {
-  HoldfastSource: 'Keyword',
-  HoldfastGroup: 'Keyword',
-  HoldfastKind: 'Keyword',
-  HoldfastPhase: 'Keyword',
-  HoldfastOutcome: 'Keyword',
-  HoldfastPoint: 'Keyword',
-} as const
-
 export interface Stage {
   client: Client
-  server: TemporalServer
+  /** The `temporal` section of a configuration that uses this stage. */
+  temporal: { address: string; namespace: string }
   /** The names of the activities that ran, in order. */
   ran: string[]
   /** Runs while workers with these activities serve every queue of a pair of hosts. */
@@ -28,11 +24,23 @@ export interface Stage {
   close(): Promise<void>
 }
 
+/** Registers a new namespace with Holdfast's search attributes, and returns a client for it. */
+async function createNamespace(connection: Connection): Promise<Client> {
+  const namespace = `test-${randomUUID()}`
+  await connection.workflowService.registerNamespace({ namespace, workflowExecutionRetentionPeriod: msToTs('1d') })
+  const client = new Client({ connection, namespace })
+  await registerSearchAttributes(client)
+  return client
+}
+
+/** Uses the shared Temporal server under vitest, and starts one otherwise. */
 export async function openStage(): Promise<Stage> {
-  const server = await startTemporal({ searchAttributes: ATTRIBUTES })
+  const shared = process.env[SHARED_TEMPORAL_VARIABLE]
+  const server = shared ? { address: shared, stop: async () => {} } : await startTemporal()
   const connection = await Connection.connect({ address: server.address })
   const native = await NativeConnection.connect({ address: server.address })
-  const client = new Client({ connection })
+  const client = await createNamespace(connection)
+  const { namespace } = client.options
   const ran: string[] = []
   let workers: StageWorkers | undefined
   const stopWorkers = async () => {
@@ -41,7 +49,7 @@ export async function openStage(): Promise<Stage> {
   }
   return {
     client,
-    server,
+    temporal: { address: server.address, namespace },
     ran,
     async play(fakes, act) {
       ran.length = 0
@@ -54,7 +62,7 @@ export async function openStage(): Promise<Stage> {
           },
         ]),
       )
-      workers ??= await startStageWorkers(native)
+      workers ??= await startStageWorkers(native, namespace)
       workers.serve(counted)
       try {
         return await act()

@@ -17,7 +17,7 @@ export interface StageWorkers {
   stop(): Promise<void>
 }
 
-export async function startStageWorkers(connection: NativeConnection): Promise<StageWorkers> {
+export async function startStageWorkers(connection: NativeConnection, namespace: string): Promise<StageWorkers> {
   let served: Fakes | undefined
   let next = Promise.withResolvers<Fakes>()
   let busy = 0
@@ -38,6 +38,7 @@ export async function startStageWorkers(connection: NativeConnection): Promise<S
     QUEUES.map((taskQueue) =>
       Worker.create({
         connection,
+        namespace,
         taskQueue,
         activities: { default: activity },
         ...(taskQueue === 'holdfast' && { workflowBundle: { code } }),
