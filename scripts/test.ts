@@ -26,7 +26,7 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 
 const isSlow = process.argv[2] === '--slow'
 const vitestArgs = process.argv.slice(isSlow ? 3 : 2)
-const suiteArgs = [isSlow ? '--project=slow' : '--project=!slow']
+const suiteArgs = [isSlow ? '--project=slow*' : '--project=!slow*']
 
 try {
   const startedAt = Date.now()
