@@ -111,7 +111,7 @@ export function createRetentionActivities(services: Services) {
     async holdPoint({ repository, acceptShrink: isAcceptance, ...said }: HoldRequest): Promise<void> {
       const { source, id } = said
       const catalog = await catalogOf(source, repository)
-      if (isAcceptance) return acceptShrink(catalog, said)
+      if (isAcceptance) return acceptShrink(catalog, said, parseShrinkThreshold(sourceOf(config, source).shrinkThreshold))
       await catalog.readManifest(source, id)
       if (!said.held) {
         const holds = await catalog.holdsOf(source, id)

@@ -6,6 +6,13 @@ export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<P
   return Date.parse(b.createdAt) - Date.parse(a.createdAt) || (a.id < b.id ? 1 : -1)
 }
 
+/** Clocks of different machines may differ by this much before a time counts as wrong. */
+const CLOCK_TOLERANCE_MS = 3_600_000
+
+/** True if a clock that was ahead dated the recovery point. Its place in the order of backups is then unknown. `now` is in epoch milliseconds. */
+export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, now: number): boolean =>
+  Date.parse(createdAt) > now + CLOCK_TOLERANCE_MS
+
 /** The newest; a copy that a restore took of what it replaced only where there is nothing else: it is what somebody wanted rid of. */
 export function newestOf(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = [...points].sort(newestFirst)

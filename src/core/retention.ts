@@ -1,7 +1,7 @@
 /** Which recovery points may go. Pure: the same answer for a dry run and for the run that deletes. */
 import { seconds } from './duration.ts'
 import type { PointKind } from './ids.ts'
-import { newestFirst, objectionTo } from './points.ts'
+import { isFutureDated, newestFirst, objectionTo } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
@@ -85,15 +85,18 @@ export function planRetention(
   return plan
 }
 
-function keptOf(points: PointSummary[], rules: RetentionRules, now: Date): Kept {
+function keptOf(all: PointSummary[], rules: RetentionRules, now: Date): Kept {
   const kept: Kept = new Map()
   const keep = (point: PointSummary | undefined, reason: string) => {
     if (point) kept.set(point, [...(kept.get(point) ?? []), reason])
   }
+  // These must not count as the newest, or every new backup would be pruned at once.
+  for (const point of all) if (isFutureDated(point, now.getTime())) keep(point, 'dated in the future')
+  const points = all.filter((point) => !kept.has(point))
   const regular = points.filter((point) => point.kind !== 'pre_restore')
   keep(regular[0], 'newest')
   keep(regular.find((point) => point.good) ?? points.find((point) => point.good), 'last one that is known to be good')
-  const shrinkHold = findShrinkHold(points)
+  const shrinkHold = findShrinkHold(all)
   keep(shrinkHold, 'held until the shrink of the source is accepted')
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
   if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest recent backup, and the source is smaller now')
@@ -105,7 +108,7 @@ function keptOf(points: PointSummary[], rules: RetentionRules, now: Date): Kept 
   for (const { of, group, rules: own } of groupsOf(regular, rules)) {
     for (const [point, name] of keptBy(group, own, now)) if (!kept.get(point)?.includes(of + name)) keep(point, of + name)
   }
-  keepWhatTheseNeed(points, kept, keep)
+  keepWhatTheseNeed(all, kept, keep)
   return kept
 }
 

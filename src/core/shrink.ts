@@ -4,7 +4,7 @@
  * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
-import { type Choice, newestFirst, objectionTo, soundestOf } from './points.ts'
+import { type Choice, isFutureDated, newestFirst, objectionTo, soundestOf } from './points.ts'
 import { bytes } from './readable.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 
@@ -80,6 +80,19 @@ export function findDeclineReference(points: readonly PointSummary[]): PointSumm
     .sort((a, b) => b.fraction - a.fraction || b.before - a.before)[0]?.reference
 }
 
+/**
+ * Returns a further loss of more than `threshold` (0 to 1) between an unaccepted shrink and the newest backup. It raised no incident
+ * of its own, so the person who accepts the first shrink may not know of it. `heldId` is the largest backup before that loss.
+ */
+export function findSecondShrink(points: readonly PointSummary[], threshold: number): Shrink | undefined {
+  const [newest] = withoutSafetyBackups(points)
+  const reference = findUnacceptedShrink(points) && findDeclineReference(points)
+  const [loss] = newest && reference ? listLosses(newest, [reference]) : []
+  if (!newest || !loss || loss.fraction <= threshold) return undefined
+  const { measure, before, after } = loss
+  return { id: newest.id, at: newest.createdAt, heldId: loss.reference.id, measure, before, after }
+}
+
 /** Returns the loss and the held recovery point as text without a final period. */
 export function describeShrink({ measure, before, after, id, heldId }: Shrink): string {
   const amounts = measure === 'bytes' ? `${bytes(before)} to ${bytes(after)}` : `${before} to ${after} ${measure}`
@@ -136,10 +149,9 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
 
 /** Selects the previous backup, that of a day ago, and all between them, newest first. Backups before `since` are ignored. */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
-  const earlier = withoutSafetyBackups(points).filter(
-    ({ id, driver, createdAt }) =>
-      id !== point.id && driver === point.driver && (since === undefined || Date.parse(createdAt) >= Date.parse(since)),
-  )
+  const earlier = withoutSafetyBackups(points)
+    .filter((one) => one.id !== point.id && one.driver === point.driver && !isFutureDated(one, Date.parse(point.createdAt)))
+    .filter(({ createdAt }) => since === undefined || Date.parse(createdAt) >= Date.parse(since))
   const dayAgo = earlier.find((one) => ageMs(one, point) >= DAY_MS && ageMs(one, point) <= MAX_REFERENCE_AGE_MS)
   return earlier.filter((one, index) => index === 0 || one === dayAgo || ageMs(one, point) < DAY_MS)
 }

@@ -69,7 +69,41 @@ it('retention counts recovery points whose verification failed', async () => {
   expect(await ids()).toEqual(taken)
 })
 
+it('recovery points that are dated in the future do not displace new backups', async () => {
+  const { backUp, ids } = openRepository()
+  const future = [await backUp(10, { hoursLater: 8760 }), await backUp(10)]
+  const taken = [await backUp(10, { hoursLater: -8760 }), await backUp(10), await backUp(10)]
+  expect((await ids()).sort()).toEqual([...taken.slice(1), ...future])
+})
+
 describe('the shrink guard', () => {
+  it('does not accept a second loss together with the first, unless the recovery point before it is named', async () => {
+    const { backUp, accept, shrink } = openRepository()
+    const taken: string[] = []
+    for (const keys of [1000, 400, 410, 0, 0]) taken.push(await backUp(keys, { hoursLater: 24 }))
+    const [first = '', , beforeSecondLoss = ''] = taken
+    await expect(accept(first)).rejects.toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      message: expect.stringContaining('from 410 to 0 keys'),
+      next: expect.stringContaining(`holdfast accept-shrink orders ${beforeSecondLoss}`),
+    })
+    expect(await shrink()).toMatchObject({ heldId: first })
+    await accept(beforeSecondLoss)
+    expect(await shrink()).toBeUndefined()
+  })
+
+  it('still detects losses after an acceptance if a recovery point is dated in the future', async () => {
+    const { backUp, accept, shrink } = openRepository()
+    await backUp(1000, { hoursLater: 8760 })
+    const full = await backUp(1000, { hoursLater: -8760 })
+    await backUp(400)
+    await accept(full)
+    const reduced = await backUp(400)
+    expect(await shrink()).toBeUndefined()
+    await backUp(0)
+    expect(await shrink()).toMatchObject({ heldId: reduced, before: 400, after: 0 })
+  })
+
   it.each([[[9000, 0, 0, 0, 0]], [[9000, 3, 0, 0, 0]]])(
     'keeps the largest backup before a second loss while the first is unaccepted: %j',
     async (sizes) => {
