@@ -26,7 +26,9 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
   const proof = verdict(proofs)
   const { counts, shrink } = manifest
   const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
-  const omitted = (manifest.omissions ?? []).reduce((sum, { count }) => sum + count, 0)
+  const { omissions = [] } = manifest
+  const omitted = omissions.reduce((sum, { count }) => sum + count, 0)
+  const unavailable = omissions.reduce((sum, { cause, count }) => sum + (cause === 'unavailable' ? count : 0), 0)
   return {
     source,
     id,
@@ -43,6 +45,7 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
     ...(schemaVersion === undefined ? {} : { schemaVersion }),
     ...(reference === undefined ? {} : { label: reference.label }),
     ...(omitted > 0 && { omitted }),
+    ...(unavailable > 0 && { unavailable }),
     ...(counts && { counts }),
     ...(shrink && { shrink }),
     ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }),

@@ -65,10 +65,12 @@ export function behindSince(
   const newestCopy = newestOf(replica)
   if (!newestCopy) return undefined
   const eligible = primary.filter((point) => isCopiedKind(point.kind, kinds) && objectionTo(point, primary) === undefined)
-  const pending = eligible.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt)).sort(newestFirst)
-  if (pending.length === 0) return undefined
-  // Retention may have pruned older pending recovery points, unless the primary still has the original of the newest copy.
-  return has(primary, newestCopy.id) ? pending.at(-1)?.createdAt : newestCopy.createdAt
+  const pending = eligible.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt))
+  const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
+  if (oldest === undefined) return undefined
+  if (!has(primary, newestCopy.id)) return newestCopy.createdAt
+  // Retention may have pruned earlier pending recovery points. The first of them was taken about one backup interval after the copy.
+  return new Date(Math.min(oldest, Date.parse(newestCopy.createdAt) + next - oldest)).toISOString()
 }
 
 /** Of points that are older than the last of the newest nothing would be brought, whatever speaks against them. */

@@ -265,6 +265,8 @@ export interface PointSummary {
   parents: string[]
   /** Number of items that the backup left out, if any. The manifest names them. */
   omitted?: number
+  /** Number of those items that could not be read, if any. */
+  unavailable?: number
   /** pgBackRest label, where there is one. */
   label?: string
   /** On hold, by a person or by the shrink guard. */

@@ -71,11 +71,14 @@ export function createCollect({ config, services, client }: Collector): () => Pr
       const known = { driver, freshness, objectives, points, runs: allRuns, next: runs.next.get(source), log: logs.seen.get(source), now }
       const facts = overviewOf(source, { ...known, restoreSeconds: await restoreSeconds(answering, source, points) })
       const copies = places.copies[source]?.filter(({ repository }) => !silent.has(repository))
+      const { repository } = settings
+      const isOnlyInReplica = !silent.has(repository) && points[0]?.repositories?.includes(repository) === false
       const windowProblem = logs.problems.find(({ key }) => key === source)?.message
       return {
         ...facts,
         repositories: repositoriesOf(settings),
         ...(copies && { copies }),
+        ...(isOnlyInReplica && { notInPrimary: repository }),
         ...(isUnknown(config, silent, source) ? { isUnknown: true } : windowProblem !== undefined && { windowProblem }),
       }
     })

@@ -22,7 +22,9 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
     looked.add(placeOf(run))
     // Failed verifications and key checks have reasons of their own.
     const hasOwnReason = workflowId === keys?.workflowId || (type === 'verifyRestore' && about !== undefined && unverifiable.has(about))
-    if (outcome !== 'failed' || hasOwnReason) continue
+    // A copy run turns the failure of each recovery point or log into a warning, even if it copied nothing.
+    const isIncompleteCopy = type === 'copyPoints' && outcome === 'degraded' && !isByHand(run)
+    if ((outcome !== 'failed' && !isIncompleteCopy) || hasOwnReason) continue
     if (!isByHand(run) || Date.parse(at) - Date.parse(endedAt) < BY_HAND_MS) found.push(run)
   }
   return found

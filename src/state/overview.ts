@@ -1,7 +1,9 @@
 /** The observed state of sources and of the installation, from which health.ts derives the verdict. Pure. */
+import { isFutureDated } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
 import type { CertificateSeen } from './certificates.ts'
+import { isByHand, placeOf } from './failed-runs.ts'
 import type { GroupOverview, Waiting } from './groups.ts'
 import type { Verdict } from './health.ts'
 import type { KeyCheckSeen } from './key-check.ts'
@@ -30,7 +32,13 @@ export interface SourceFacts extends SourceStatus {
   copies?: CopiesStatus[]
   /** Its repositories do not answer, so that nothing else here says anything. */
   isUnknown?: true
-  /** Workflow ID of the last backup, if it failed. */
+  /** Name of the source's repository, if it answered and lacks the newest recovery point. */
+  notInPrimary?: string
+  /** Number of items that the newest backup could not read, if any. */
+  unavailable?: number
+  /** IDs of recovery points that are dated in the future, if any. */
+  futureDated?: string[]
+  /** Workflow ID of a failed backup that no later backup made up for. */
   failedBackup?: string
   /** The newest recovery point whose restore was verified; `at` is the moment that it leads back to. */
   verified?: { id: string; at: string }
@@ -120,12 +128,15 @@ export function overviewOf(source: string, known: Known): SourceFacts {
   const verified = points.find(({ good }) => good)
   const status = { ...statusOf(source, points, freshness, now), ...standingOf({ ...known, verified }) }
   const own = runs.filter(({ about }) => about === source)
-  const failedBackup = failedBackupOf(own, points[0])
+  const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
+  const failedBackup = failedBackupOf(own, points.slice(futureDated.length))
   return {
     ...status,
     driver,
     ...(freshness !== undefined && { freshness }),
     ...(failedBackup !== undefined && { failedBackup }),
+    ...(points[0]?.unavailable && { unavailable: points[0].unavailable }),
+    ...(futureDated.length > 0 && { futureDated }),
     ...(verified && { verified: { id: verified.id, at: verified.createdAt } }),
     ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: durationOf(points[0]) }),
     ...(log && { logGaps: gapsOf(log), window: { windows: log.windows, gaps: log.gaps } }),
@@ -143,14 +154,24 @@ const durationOf = ({ createdAt, completedAt }: PointSummary): number => (Date.p
 /**
  * A failed backup stands until a recovery point is completed after it. A cancelled backup does not clear it.
  * A backup that was refused because another one was running is cleared when that one completes.
+ * Only a complete backup, or the next run of the same schedule, clears the failure of a scheduled backup.
  */
-function failedBackupOf(runs: readonly RunSeen[], newest: PointSummary | undefined): string | undefined {
-  const [last] = runs
+function failedBackupOf(runs: readonly RunSeen[], points: readonly PointSummary[]): string | undefined {
+  const endOf = ({ endedAt = '' }: RunSeen) => Date.parse(endedAt)
+  const pointsAfter = (run: RunSeen) => points.filter(({ completedAt }) => Date.parse(completedAt) > endOf(run))
+  const ended = runs
     .filter(({ type, outcome }) => type === 'backup' && ['success', 'degraded', 'failed'].includes(outcome))
-    .toSorted((a, b) => Date.parse(b.endedAt ?? '') - Date.parse(a.endedAt ?? ''))
-  if (last?.outcome !== 'failed') return undefined
-  return newest && Date.parse(newest.completedAt) > Date.parse(last.endedAt ?? '') ? undefined : last.workflowId
+    .toSorted((a, b) => endOf(b) - endOf(a))
+  const [last] = ended
+  if (last?.outcome === 'failed' && pointsAfter(last).length === 0) return last.workflowId
+  const lastOfSchedules = [...Map.groupBy(ended, placeOf).values()].flatMap(([run]) => (run && !isByHand(run) ? [run] : []))
+  return lastOfSchedules.find((run) => {
+    const later = pointsAfter(run)
+    return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => NO_SUBSTITUTE.includes(kind))
+  })?.workflowId
 }
+
+const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
 /** In the time zone of the server that shows them. */
 function daysOf(points: readonly PointSummary[], runs: readonly RunSeen[], now: number): DayState[] {

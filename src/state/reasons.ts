@@ -33,7 +33,12 @@ export function* findReasons(observed: Observations, now: number): Generator<Sco
   const isMisplaced = ({ points, repositories }: SourceFacts) =>
     points === 0 && observed.mismatched?.some(({ repository }) => repository === repositories?.[0])
   for (const facts of observed.sources.filter((one) => !one.isUnknown && !isMisplaced(one)))
-    for (const reason of [...backupReasons(facts, observedAt), ...logReasons(facts), ...replicaReasons(facts, observedAt)])
+    for (const reason of [
+      ...backupReasons(facts, observedAt),
+      ...contentReasons(facts),
+      ...logReasons(facts),
+      ...replicaReasons(facts, observedAt),
+    ])
       yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
@@ -74,12 +79,28 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   else yield { ...missed, ...(verified.id === newest ? backUpAndVerify : verify) }
 }
 
+function* contentReasons({ source, newest, unavailable, futureDated = [] }: SourceFacts): Generator<SourceReason> {
+  if (unavailable !== undefined) {
+    const text = `The newest backup left out ${plural(unavailable, 'item')} that could not be read`
+    yield { code: 'backupIncomplete', text, command: `holdfast show ${source} ${newest}` }
+  }
+  for (const id of futureDated.slice(0, 1)) {
+    const text = `${id} is dated in the future, so the age of the newest backup is unknown`
+    const command = `holdfast delete ${source} ${id} --confirm ${id}`
+    yield { code: 'clockWrong', text, detail: 'Check the clocks of the workers and of this machine before you delete it', command }
+  }
+}
+
 function* logReasons({ logGaps = 0, windowProblem: detail }: SourceFacts): Generator<SourceReason> {
   if (detail !== undefined) yield { code: 'logUnreadable', text: 'The archived log cannot be read', detail, command: 'holdfast doctor' }
   if (logGaps > 0) yield { code: 'logGap', text: `The archived log has ${plural(logGaps, 'gap')}`, command: 'holdfast status --window' }
 }
 
-function* replicaReasons({ source, points, copies = [] }: SourceFacts, now: number): Generator<SourceReason> {
+function* replicaReasons({ source, points, copies = [], notInPrimary }: SourceFacts, now: number): Generator<SourceReason> {
+  if (notInPrimary !== undefined) {
+    const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
+    yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
+  }
   for (const { repository, newest, failed = [], staleSince } of copies) {
     const command = `holdfast copy ${source} --to ${repository}`
     if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
@@ -136,7 +157,8 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
   for (const failed of failedRuns(observed).filter((one) => !isByHand(one))) {
     const { workflowId: run, about } = failed
     const affects = all.filter((source) => source === about)
-    yield { code: 'runFailed', subject: placeOf(failed), text: `${runName(failed)} failed`, command: showRun(run), run, affects }
+    const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
+    yield { code: 'runFailed', subject: placeOf(failed), text, command: showRun(run), run, affects }
   }
 }
 

@@ -2,6 +2,7 @@
 import { bytesOf, seconds } from '../core/duration.ts'
 import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/points.ts'
+import { standingFailures } from '../core/proofs.ts'
 import type { PointSummary } from '../core/records.ts'
 import { bytes } from '../core/readable.ts'
 import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
@@ -42,7 +43,8 @@ export function statsOf(points: readonly PointSummary[], thresholds: Thresholds 
     verified_count,
     unverified_count: points.length - verified_count,
   }
-  return { ...stats, alerts: [...alertsOf(stats, thresholds, now), ...shrinkAlerts(points), ...growthAlerts(points)] }
+  const failed = standingFailures(points).map(({ id }) => `The verification of ${id} failed`)
+  return { ...stats, alerts: [...alertsOf(stats, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)] }
 }
 
 const CHANGED = 0.5

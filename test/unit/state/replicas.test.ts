@@ -20,7 +20,7 @@ async function replicaReasons(settings: string, ages: { hot: number[]; dr: numbe
   const config = configOf('{}', `{ orders: { driver: files, root: /etc, repository: hot, ${settings} } }`)
   const services = { catalog: async (name: string) => catalogOn(stores[name as 'hot' | 'dr']), repositoryDriver: async () => ({}) }
   const { reasons } = await createCollect({ config, services })()
-  return reasons.filter(({ code }) => code.startsWith('replica'))
+  return reasons.filter(({ code }) => code.startsWith('replica') || code === 'primaryMissing')
 }
 
 const WEEKLY = 'copies: [{ to: dr, newest: 1, schedule: { calendar: "Sun 04:00" } }]'
@@ -34,6 +34,7 @@ it('a replica that stopped receiving copies degrades the source', async () => {
 it.each([
   ['the delay exceeds freshness', 'freshness: 2h, copies: [dr]', { hot: [4, 3, 1], dr: [4] }],
   ['retention pruned the older pending recovery points', 'copies: [dr]', { hot: [2, 1], dr: [96] }],
+  ['retention pruned them but kept the original of the last copy', 'copies: [dr]', { hot: [240, 3, 2, 1], dr: [240] }],
   ['a weekly copy was missed', WEEKLY, { hot: [240, 216, 1], dr: [240] }],
 ])('a replica is stale if %s', async (_, settings, ages) => {
   expect(await replicaReasons(settings, ages)).toMatchObject([{ code: 'replicaStale' }])
@@ -46,4 +47,8 @@ it.each([
   ['it only receives other kinds of backups', 'copies: [{ to: dr, kinds: [full] }]', { hot: [96, 72], dr: [96] }],
 ])('a replica is not stale if %s', async (_, settings, ages) => {
   expect(await replicaReasons(settings, ages)).toEqual([])
+})
+
+it('a primary repository that lost its recovery points degrades the source', async () => {
+  expect(await replicaReasons('copies: [dr]', { hot: [], dr: [1] })).toMatchObject([{ code: 'primaryMissing', health: 'degraded' }])
 })
