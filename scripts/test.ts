@@ -26,7 +26,8 @@ for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal
 
 const isSlow = process.argv[2] === '--slow'
 const vitestArgs = process.argv.slice(isSlow ? 3 : 2)
-const suiteArgs = [isSlow ? '--project=slow*' : '--project=!slow*']
+// The slow files start more servers, so fewer of them saturate two cores.
+const suiteArgs = isSlow ? ['--project=slow*', '--maxWorkers=5'] : ['--project=!slow*']
 
 try {
   const startedAt = Date.now()

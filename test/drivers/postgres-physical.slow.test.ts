@@ -1,4 +1,5 @@
 /** Physical points of a real cluster, through real pgBackRest: taken, proved, replayed to a moment and no further. */
+import { spawnSync } from 'node:child_process'
 import { mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -72,7 +73,8 @@ describe('taking', () => {
       },
       { timeoutMs: 100_000, everyMs: 5, what: 'pgbackrest backup to run' },
     )
-    for (const pid of pids) process.kill(pid, 'SIGKILL')
+    // Not process.kill, which throws for a helper process that has already ended.
+    spawnSync('sh', ['-c', `kill -KILL ${pids.join(' ')}`])
     await refused
     expect((await engine().info()).backups.filter(({ pointId }) => pointId === 'killed')).toEqual([])
     const retried = await source.take('killed', 'full', { attempt: 2 })

@@ -1,5 +1,6 @@
 /** A real cluster that archives through pgBackRest, with a driver on it; and points of it as manifests. */
-import { mkdir, readdir, readFile, rm } from 'node:fs/promises'
+import { readdirSync, readFileSync } from 'node:fs'
+import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -176,10 +177,20 @@ export async function inCopy<T>(
 /** Pids of pgBackRest commands of this source, by their arguments. */
 export async function backrestPids(configFile: string, command: string): Promise<number[]> {
   const found: number[] = []
-  for (const entry of await readdir('/proc')) {
+  // Synchronous: on a busy machine, an asynchronous scan took longer than the backup that it was looking for.
+  for (const entry of readdirSync('/proc')) {
     if (!/^\d+$/.test(entry)) continue
-    const words = (await readFile(`/proc/${entry}/cmdline`, 'utf8').catch(() => '')).split('\0')
+    const words = commandLineOf(entry).split('\0')
     if (words[0]?.endsWith('pgbackrest') && words.includes(`--config=${configFile}`) && words.includes(command)) found.push(Number(entry))
   }
   return found
+}
+
+/** Empty if the process has ended. */
+function commandLineOf(pid: string): string {
+  try {
+    return readFileSync(`/proc/${pid}/cmdline`, 'utf8')
+  } catch {
+    return ''
+  }
 }

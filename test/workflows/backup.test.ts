@@ -1,4 +1,3 @@
-
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
