@@ -35,7 +35,7 @@ export function createFindPoint(services: Services) {
         look({ points, problems, wanted = recoveryPoint }) {
           if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
           const open = readable && isUnnamed(wanted) ? thawed(points) : points
-          return (sound && wanted === 'latest' && chooseForRestore(open)) || choosePoint(open, source, wanted)
+          return (sound && wanted === 'latest' && chooseForRestore(open, Date.now())) || choosePoint(open, source, wanted)
         },
         goesOn: ({ code }) => code !== 'CANCELLED',
         instead: (own, place, failure) => insteadOf(own, place, failure, recoveryPoint),

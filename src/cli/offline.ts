@@ -139,7 +139,7 @@ async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ mani
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await named(catalog, request), warnings: [] }
   const { points, problems } = await catalog.survey(source)
-  const found = chooseForRestore(points)
+  const found = chooseForRestore(points, Date.now())
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
   const problem = problems[0]
   if (problem) {

@@ -64,8 +64,8 @@ export function behindSince(
 ): string | undefined {
   const newestCopy = newestOf(replica)
   if (!newestCopy) return undefined
-  const eligible = primary.filter((point) => isCopiedKind(point.kind, kinds) && objectionTo(point, primary) === undefined)
-  const pending = eligible.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt))
+  const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestCopy.createdAt))
+  const pending = newer.filter((point) => isCopiedKind(point.kind, kinds) && objectionTo(point, primary) === undefined)
   const [oldest, next = Number.POSITIVE_INFINITY] = pending.map(({ createdAt }) => Date.parse(createdAt)).sort((a, b) => a - b)
   if (oldest === undefined) return undefined
   if (!has(primary, newestCopy.id)) return newestCopy.createdAt

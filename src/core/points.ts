@@ -26,19 +26,22 @@ export interface Choice {
 }
 
 /**
- * What a restore takes where none is named: the newest that nothing speaks against, and what it passed over for that; where
- * something speaks against each, the newest.
+ * Selects the newest recovery point without a failed verification, or the newest if all failed. The warnings name the newer
+ * ones that were skipped. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is unknown.
  */
-export function soundestOf(points: readonly PointSummary[]): Choice | undefined {
+export function soundestOf(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): Choice | undefined {
   const regular = points.filter(({ kind }) => kind !== 'pre_restore')
-  const sorted = [...(regular.length > 0 ? regular : points)].sort(newestFirst)
+  const isFuture = (point: PointSummary) => isFutureDated(point, now)
+  const sorted = (regular.length > 0 ? regular : points).toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
   const at = sorted.findIndex((point) => objectionTo(point, points) === undefined)
   const chosen = sorted[Math.max(at, 0)]
   if (!chosen) return undefined
   const passedOver = sorted
     .slice(0, Math.max(at, 0))
     .map((point) => `${point.id} is newer, but was not used: ${objectionTo(point, points)}`)
-  return { id: chosen.id, warnings: [...passedOver, ...warningsOf(chosen, points)] }
+  const future = sorted.find(isFuture)
+  const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and name a recovery point to be sure`] : []
+  return { id: chosen.id, warnings: [...wrongClock, ...passedOver, ...warningsOf(chosen, points)] }
 }
 
 export function warningsOf(point: PointSummary, points: readonly PointSummary[]): string[] {

@@ -106,9 +106,12 @@ export const acceptShrinkCommand = (source: string, { heldId }: Shrink): string 
 export const shrinkWarning = (source: string, shrink: Shrink): string =>
   `${describeShrink(shrink)}: ${acceptShrinkCommand(source, shrink)}. If the loss was an accident: holdfast restore ${source} ${shrink.heldId}`
 
-/** Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink. */
-export function chooseForRestore(points: readonly PointSummary[]): Choice | undefined {
-  const choice = soundestOf(points)
+/**
+ * Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink.
+ * `now` is in epoch milliseconds.
+ */
+export function chooseForRestore(points: readonly PointSummary[], now: number): Choice | undefined {
+  const choice = soundestOf(points, now)
   const shrink = findUnacceptedShrink(points)
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice

@@ -88,7 +88,7 @@ async function differenceFor(context: CommandContext, { source, wanted, reposito
 
 async function choose(catalog: Catalog, source: string, wanted: string): Promise<Choice> {
   if (wanted !== 'latest') return { id: wanted, warnings: [] }
-  const found = soundestOf(await catalog.listPoints(source))
+  const found = soundestOf(await catalog.listPoints(source), Date.now())
   if (found) return found
   throw new HoldfastError('NOT_FOUND', `${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
 }

@@ -76,6 +76,16 @@ it('recovery points that are dated in the future do not displace new backups', a
   expect((await ids()).sort()).toEqual([...taken.slice(1), ...future])
 })
 
+it('a restore passes over a recovery point that is dated in the future, unless there is no other', async () => {
+  const { backUp, latest } = openRepository()
+  const future = await backUp(10, { hoursLater: 8760 })
+  vi.setSystemTime(Date.now() - 8760 * 3_600_000)
+  const warnings = [expect.stringContaining(`${future} is dated in the future`)]
+  expect(await latest()).toMatchObject({ id: future, warnings })
+  const current = await backUp(10)
+  expect(await latest()).toMatchObject({ id: current, warnings })
+})
+
 describe('the shrink guard', () => {
   it('does not accept a second loss together with the first, unless the recovery point before it is named', async () => {
     const { backUp, accept, shrink } = openRepository()
