@@ -14,7 +14,7 @@ test('a pair under load, with backups running, goes over and comes home twice, p
   await chmod(folder, 0o1777)
   const file = join(folder, 'rounds.json')
   try {
-    const args = [MAIN, '--rounds', '2', '--scale', '1', '--seed', '11', '--pause', '10', '--json', file]
+    const args = [MAIN, '--rounds', '2', '--scale', '1', '--seed', '11', '--pause', '40', '--json', file]
     const { stdout } = await run({ program: process.execPath, args, env: { TMPDIR: folder } }, { accept: [0, 1] })
     expect(stdout).toContain('every promise was kept in every round')
     const { rounds } = JSON.parse(await readFile(file, 'utf8')) as { rounds: RoundReport[] }
