@@ -139,7 +139,7 @@ it('a server with just enough room for the locks of pg_dump is backed up', async
   }
 })
 
-it('large objects have the digest that points of before have, however long they are', async () => {
+it('the digest of large objects covers every chunk, whatever their size', async () => {
   const [mebibyte, count] = [1_048_576, 30]
   await cluster.query('create database objects')
   await cluster.query(

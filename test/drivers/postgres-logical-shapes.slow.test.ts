@@ -9,8 +9,6 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { connect } from '../support/session.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { contentOf } from '../../src/drivers/postgres-common/content.ts'
-import { withReaders } from '../../src/drivers/postgres-common/readers.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
@@ -246,19 +244,6 @@ describe('every shape of a dump proves equal', () => {
       )
       elsewhere.close()
     }
-  })
-
-  it('as points of before have it, by digests that were made by SQL', async () => {
-    await cluster.query('refresh materialized view sales.totals', 'shop')
-    const driver = driverOf()
-    const manifest = await takePoint(driver, repository, nextRequest())
-    manifest.content = await withReaders(cluster.connection('shop'), {}, ({ clients }) =>
-      contentOf(clients, { carried: 'logical', before: true, schema: { connection: cluster.connection('shop'), binDir: POSTGRES_BIN } }),
-    )
-    const dir = join(root, manifest.id)
-    const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
-    await driver.destroy({ dir })
   })
 
   it('records excluded tables, foreign tables and excluded parts, and the unlogged tables of a physical backup', async () => {

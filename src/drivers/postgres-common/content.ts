@@ -24,8 +24,6 @@ export interface ContentOptions {
   sequences?: boolean
   /** Where pg_dump gives the definitions from; without it their hash is empty. */
   schema?: Omit<SchemaOptions, 'selection' | 'signal'>
-  /** To compare with a point of before, which says nothing of its measure. */
-  before?: boolean
   /** Told of each relation that is left out although it was selected. */
   onLeftOut?(name: string, why: string): void
   onTable?(done: number, of: number): void
@@ -64,11 +62,6 @@ export function settingsSql(): string {
     .join('; ')
 }
 
-/** A condition, under these settings: whether the table holds just these rows; none where nothing is said of it. */
-export function holdsSql(table: string, { rows, digest }: Content['tables'][string] = { rows: 0, digest: '0' }): string {
-  return `(select count(*)::text || ' ' || ${DIGEST} from only ${table} as holdfast_row) = '${rows} ${digest}'`
-}
-
 /**
  * The content as these sessions see it, tables shared out among them. Each session is in a transaction of its own; for
  * one consistent answer they have the same snapshot (see withReaders).
@@ -86,7 +79,6 @@ export async function contentOf(clients: Client | readonly Client[], options: Co
     options.schema
       ? schemaHash({
           ...options.schema,
-          before: options.before ?? false,
           selection: options.selection ?? {},
           ...(options.signal ? { signal: options.signal } : {}),
         })
@@ -95,7 +87,7 @@ export async function contentOf(clients: Client | readonly Client[], options: Co
   // pg_dump leaves large objects out of a selection.
   const whole = !options.selection?.tables?.length && !options.selection?.schemas?.length
   return {
-    ...(!options.before && { measure: 'sql-2' }),
+    measure: 'sql-2',
     tables,
     sequences: await sequenceValues(first, sequences),
     largeObjects: whole ? await largeObjectsOf(first, options.depth) : { count: 0, digest: '' },

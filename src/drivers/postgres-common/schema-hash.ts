@@ -14,8 +14,6 @@ export interface SchemaOptions {
   snapshot?: string | undefined
   selection?: Selection
   lockWaitMs?: number
-  /** As points of before were measured: in the time zone of the server, with what the server notes for itself. */
-  before?: boolean
   signal?: AbortSignal
 }
 
@@ -26,7 +24,7 @@ export async function schemaHash(options: SchemaOptions): Promise<string> {
   const { stdout, truncated } = await run(
     {
       program: join(options.binDir, 'pg_dump'),
-      env: { ...programEnvironment(options.connection), ...(!options.before && { PGTZ: 'UTC' }) },
+      env: { ...programEnvironment(options.connection), PGTZ: 'UTC' },
       args: [
         '--schema-only',
         `--lock-wait-timeout=${options.lockWaitMs ?? 60_000}`,
@@ -38,7 +36,7 @@ export async function schemaHash(options: SchemaOptions): Promise<string> {
   )
   if (truncated) throw new HoldfastError('SOURCE_UNFIT', `the DDL of the database is larger than ${MOST_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)
-  if (!options.before) blankServerNotes(ddl)
+  blankServerNotes(ddl)
   return createHash('sha256')
     .update(normaliseSchema(ddl.toString('utf8')))
     .digest('hex')

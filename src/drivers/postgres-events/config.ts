@@ -84,7 +84,7 @@ export function logicalOf<C extends EventsSourceConfig>(config: C): LogicalSourc
     ...shared,
     driver: 'postgres-logical',
     schedules: {},
-    verify: { ...verify, assertions: [] },
+    verify: { ...verify, checks: [] },
     parts: kept.filter((part) => parts.includes(part)),
     format: 'custom',
   }

@@ -1,10 +1,8 @@
 /** Single lenses restored from their parts into the live database, beside everything else that goes on there. */
-import type { Content, Manifest } from '../../core/records.ts'
+import type { Manifest } from '../../core/records.ts'
 import type { Filling, RestoreChoice, Swapped } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { contentOf } from '../postgres-common/content.ts'
 import { requireDatabase } from '../postgres-logical/live.ts'
-import { MEASURE } from '../postgres-logical/measured.ts'
 import type { EventsSourceConfig, ReadyEvents } from './config.ts'
 import { type ChosenLens, chooseLenses, type Mode, requireLoadable } from './lens-choice.ts'
 import { type LensLoad, loadLenses, watermarksPart } from './lens-load.ts'
@@ -57,19 +55,9 @@ async function isLoaded(
   lenses: readonly ChosenLens[],
 ): Promise<boolean> {
   const names = lenses.flatMap(({ tables }) => tables.map(({ name }) => name))
-  const dumped = manifest.content?.measure === MEASURE
-  const tables = dumped ? await liveRows(config, connection, names, signal) : await rowsBySql(connection, names)
-  const nothing = dumped ? NO_ROWS.digest : '0'
-  const equal = names.every((name) => tables[name]?.digest === (manifest.content?.tables[name]?.digest ?? nothing))
+  const tables = await liveRows(config, connection, names, signal)
+  const equal = names.every((name) => tables[name]?.digest === (manifest.content?.tables[name] ?? NO_ROWS).digest)
   return equal && names.some((name) => (tables[name]?.rows ?? 0) > 0)
-}
-
-/** As points of before have them. */
-async function rowsBySql(connection: string, names: readonly string[]): Promise<Content['tables']> {
-  return withClient(connection, {}, async (client) => {
-    await client.query('begin transaction isolation level repeatable read read only')
-    return (await contentOf(client, { carried: 'logical', sequences: false, tables: ({ name }) => names.includes(name) })).tables
-  })
 }
 
 function noteOf({ lens, projector }: ChosenLens, manifest: Manifest, mode: Mode): string {

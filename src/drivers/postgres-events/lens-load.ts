@@ -5,10 +5,9 @@ import type { Artifact, Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { ArtifactSource } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { holdsSql, settingsSql } from '../postgres-common/content.ts'
+import { settingsSql } from '../postgres-common/content.ts'
 import { patientEnvironment } from '../postgres-common/session.ts'
 import { literal } from '../postgres-logical/facts.ts'
-import { MEASURE } from '../postgres-logical/measured.ts'
 import type { ReadyEvents } from './config.ts'
 import type { ChosenLens, Mode } from './lens-choice.ts'
 import { type Asking, askForRows, NO_ROWS, psqlFor } from './live-rows.ts'
@@ -69,11 +68,9 @@ function refuseUnless(condition: string, message: string): string {
 
 async function* requireRows(name: string, columns: string, { content }: Manifest, live: Asking): AsyncGenerator<string> {
   const message = `${name} differs from the manifest`
-  // Points of before have digests that are made by SQL.
-  if (content?.measure !== MEASURE) return yield refuseUnless(holdsSql(name, content?.tables[name]), message)
   yield live.ask(name, columns)
   const { rows, digest } = await live.answer()
-  const expected = content.tables[name] ?? NO_ROWS
+  const expected = content?.tables[name] ?? NO_ROWS
   yield refuseUnless(String(rows === expected.rows && digest === expected.digest), message)
 }
 

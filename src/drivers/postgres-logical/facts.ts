@@ -15,9 +15,8 @@ export interface DatabaseFacts {
   provider: string
   /** Of ICU, or of PostgreSQL itself. */
   icuLocale: string | null
-  /** Manifests of before do not have it. */
   icuRules?: string | null
-  /** The database's own, if it sets one. Manifests of before do not have it. */
+  /** The search path that is set on the database, if any. */
   searchPath?: string | null
   /** Version of the library that sorts text: another one may read indexes in another order. */
   collationVersion: string | null

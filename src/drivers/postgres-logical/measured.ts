@@ -11,7 +11,7 @@ import type { Measured } from './archive.ts'
 import { CUT_SIZES, type CutSizes } from './cut.ts'
 
 /** Stands in the manifest: digests that were made in another way cannot be compared. */
-export const MEASURE = 'copy-1'
+const MEASURE = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
 const programOf = (...order: string[]): Command => nodeCommand(PROGRAM, order)

@@ -12,11 +12,10 @@ import { withReaders } from '../postgres-common/readers.ts'
 import { runningInstance } from '../postgres-common/instance.ts'
 import { archiveCommand, rowsCommand } from './commands.ts'
 import { factsOf, recordedIn } from './facts.ts'
-import { MEASURE, measureDump, measureRows } from './measured.ts'
+import { measureDump, measureRows } from './measured.ts'
 import type { ReadySource } from './programs.ts'
 import { startAgain } from './restore.ts'
 import { together } from './together.ts'
-import { unfilled } from './views.ts'
 
 export interface VerifyOptions {
   depth: 'restore' | 'full'
@@ -96,30 +95,21 @@ export async function contentAssertions(
   if (!expected && manifest.adopted) return [await everythingReads(context, target, depth)]
   if (!expected) return [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }]
   context.onProgress({ phase: 'compare' })
-  const dumped = expected.measure === MEASURE
-  if (depth === 'full' && dumped) return compareDumps(config, context, { manifest, expected, connection: target.connection, snapshot })
+  if (depth === 'full') return compareDumps(config, context, { manifest, expected, connection: target.connection, snapshot })
   const { selection } = recordedIn(manifest)
-  const empty = new Set(await withClient(target.connection, {}, unfilled))
   const actual = await withReaders(target.connection, { count: 2, signal: context.signal, snapshot }, ({ clients }) =>
     contentOf(clients, {
       carried: 'logical',
-      depth: depth === 'full' ? 'digests' : 'counts',
-      before: true,
+      depth: 'counts',
       signal: context.signal,
       selection,
       // What the capture did not compare is not compared: a stale view, an unlogged table of a replica.
       tables: ({ name, kind, unlogged, ofExtension }) =>
         expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !ofExtension),
-      ...(depth === 'full' && expected.schema ? { schema: { connection: target.connection, binDir: config.binDir, snapshot } } : {}),
       onTable: () => context.onProgress({ phase: 'compare' }),
     }),
   )
-  // Points of before list materialized views. One that cannot be filled here is a warning of the restore.
-  const tables = Object.fromEntries(Object.entries(expected.tables).filter(([name]) => !empty.has(name)))
-  return compareContent({ ...expected, tables }, withoutExtraEmpty(expected, actual), {
-    sequences: 'equal',
-    depth: depth === 'full' ? 'digests' : 'counts',
-  })
+  return compareContent(expected, withoutExtraEmpty(expected, actual), { sequences: 'equal', depth: 'counts' })
 }
 
 /** The copy is dumped as the source was, to nowhere. */

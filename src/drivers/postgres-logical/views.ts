@@ -48,7 +48,7 @@ async function emptyViews(client: Client): Promise<string[]> {
   return (await unfilled(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
 }
 
-export async function unfilled(client: Client): Promise<string[]> {
+async function unfilled(client: Client): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     `select pg_catalog.format('%I.%I', n.nspname, c.relname) as name from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where c.relkind = 'm' and not c.relispopulated order by 1`,

@@ -98,14 +98,13 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
 export async function physicalContent(
   client: Client,
   connection: string,
-  { binDir, signal, onProgress, before, lockWaitMs }: Omit<MarkOptions, 'name'> & { before?: boolean; lockWaitMs?: number },
+  { binDir, signal, onProgress, lockWaitMs }: Omit<MarkOptions, 'name'> & { lockWaitMs?: number },
 ): Promise<Content> {
   const { id: snapshot } = await one<{ id: string }>(client, 'select pg_export_snapshot() as id')
   return contentOf(client, {
     carried: 'physical',
     sequences: false,
     schema: { connection, binDir, snapshot, ...(lockWaitMs !== undefined && { lockWaitMs }) },
-    before: before ?? false,
     signal,
     onTable: onProgress,
     // A refresh heeds no snapshot either, and a materialized view cannot be locked: its rows follow from the tables.

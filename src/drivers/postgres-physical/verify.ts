@@ -118,7 +118,7 @@ async function contentAssertions(
   if (!content) return [await canary(connection)]
   return withReaders(connection, { signal }, async ({ clients: [reader] }) => {
     const client = reader as Client
-    const options = { binDir, signal, before: content.measure === undefined, onProgress: () => onProgress({ phase: 'contents' }) }
+    const options = { binDir, signal, onProgress: () => onProgress({ phase: 'contents' }) }
     // As one server wrote it: the definitions of both are printed by the same program.
     const actual = { ...(await physicalContent(client, connection, options)), sequences: await sequencesOf(client) }
     return compareContent(content, actual, { sequences: 'replayed' })
