@@ -10,14 +10,14 @@ import type { InPlace } from './in-places.ts'
 import { destroyInstances, instanceDir, instanceFolders, withOwnInstance } from './instances.ts'
 import { hostsOfSource } from './placement.ts'
 import { blamePoint } from './record-proof.ts'
-import { openSource, repositoryOf, type Services } from './services.ts'
+import { openSource, type Services } from './services.ts'
 
 interface RecoverInput {
   source: string
   target: PitrTarget
   into: string
   tables: string[]
-  base?: Base
+  base: Base
   /** Where that is, where it is not the one of the source. */
   repository?: string
   instance: string
@@ -36,9 +36,7 @@ export function createRecoverActivities(services: Services) {
     async recoverToPoint(input: RecoverInput): Promise<RecoveryReport> {
       return withProgress(async (context) => {
         const started = Date.now()
-        const { source, target } = input
-        // Runs of before it was looked for by itself have no base.
-        const base = input.base ?? (await findBase(services, { source, target, repository: repositoryOf(config, source) }, context.host))
+        const { source, target, base } = input
         const { store, catalog } = await openSource(services, source, input.repository)
         const { manifest } = await catalog.readManifest(source, base.id)
         const driver = await services.repositoryDriver(source, context.host)

@@ -35,7 +35,7 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
         withLocks([`source/${source}`], lock, () => take(input, view)),
       )
       // What a restore is about to replace is kept as it is, good or not: a restore does not wait for its proof.
-      const verify = input.verify ?? input.prove ?? (autoVerify && input.kind !== 'pre_restore' ? 'full' : undefined)
+      const verify = input.verify ?? (autoVerify && input.kind !== 'pre_restore' ? 'full' : undefined)
       // Nor does whoever asked for it wait for copies of what is about to be replaced or changed.
       const then = {
         source,

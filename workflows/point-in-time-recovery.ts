@@ -1,6 +1,7 @@
 /** A database as it was at one moment, beside the live one, with proof of where replay stopped and the commands to copy from it. */
-import { type ActivityInterfaceFor, patched, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { type ActivityInterfaceFor, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
+import type { Base } from '../activities/find-base.ts'
 import type { ProofActivities } from '../activities/proof.ts'
 import type { RecoverActivities } from '../activities/recover.ts'
 import type { PitrInput } from '../src/contract/inputs.ts'
@@ -37,6 +38,7 @@ export async function pointInTimeRecovery(given: PitrInput): Promise<RecoveryRep
 }
 
 type Input = ReturnType<typeof parseInput<'pointInTimeRecovery'>>
+type Origin = Place & { base: Base }
 type Steps = ActivityInterfaceFor<RecoverActivities & ProofActivities>
 
 async function recover(input: Input, view: View, saga: Saga): Promise<RecoveryReport> {
@@ -45,18 +47,16 @@ async function recover(input: Input, view: View, saga: Saga): Promise<RecoveryRe
   const heavy = proxyActivities<RecoverActivities & ProofActivities>(dataOn(host, 'restore'))
   const undo = proxyActivities<RecoverActivities>(cleanupOf(undoOn(host)))
   const { workflowId, runId } = workflowInfo()
-  const run = async (instance: string, more: object) => {
+  const run = async (instance: string, origin: Origin) => {
     saga.undoBy('discardInstance', () => undo.discardInstance({ source, instance }))
     view.step('recoverToPoint', 'running', JSON.stringify(target))
     const recovered = await heavy.recoverToPoint.executeWithOptions({ summary: JSON.stringify(target) }, [
-      { ...input, ...more, instance, workflowId, runId },
+      { ...input, ...origin, instance, workflowId, runId },
     ])
     view.step('recoverToPoint', 'done', `stopped at ${stopOf(recovered.stoppedAt)}`)
     return recovered
   }
-  const instance = `pitr-${runId.slice(-12)}`
-  // Runs of before the copies were asked as well.
-  return patched('pitr-places') ? fromPlaces(input, heavy, instance, run) : run(instance, {})
+  return fromPlaces(input, heavy, `pitr-${runId.slice(-12)}`, run)
 }
 
 /** From the base that was chosen, in the first repository where it is whole. */
@@ -64,7 +64,7 @@ async function fromPlaces(
   input: Input,
   heavy: Steps,
   instance: string,
-  run: (instance: string, more: object) => Promise<RecoveryReport>,
+  run: (instance: string, origin: Origin) => Promise<RecoveryReport>,
 ): Promise<RecoveryReport> {
   const { source, target, repository: named } = input
   const found = await heavy.planRecovery.executeWithOptions({ summary: JSON.stringify(target) }, [

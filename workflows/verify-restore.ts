@@ -1,5 +1,5 @@
 /** A recovery point proved: restored into a quarantined scratch instance, compared, recorded, destroyed. A failed proof fails the run. */
-import { patched, proxyActivities, workflowInfo } from '@temporalio/workflow'
+import { proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { ProofActivities } from '../activities/proof.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
@@ -85,8 +85,7 @@ async function deepLook(look: (depth: ProofDepth) => Promise<VerificationResult>
   } catch (error) {
     if (!isDeep(depth)) throw error
     const { code } = rootFailure(error)
-    const isDamaged = (code === 'INTEGRITY' && patched('copies')) || (code === 'NOT_FOUND' && patched('missing-object'))
-    if (!isDamaged) throw error
+    if (code !== 'INTEGRITY' && code !== 'NOT_FOUND') throw error
     await look('read')
     throw error
   }

@@ -6,8 +6,7 @@ import { VERSION } from '../core/version.ts'
 import type { CommandContext, GlobalOptions, Wiring } from './context.ts'
 import { createOutput, type Streams } from './output.ts'
 import { type Failure, failureOfError, plainFailure } from '../runs/plain-failure.ts'
-import { acceptOldNames } from './renamed-option.ts'
-import { commandOf, troubleFrom, withNewName } from './words.ts'
+import { commandOf, troubleFrom } from './words.ts'
 
 /** Makes a command's action of a function that is given the context first; what it resolves with is the exit code. */
 export type Action = <A extends unknown[]>(
@@ -55,9 +54,8 @@ export function buildProgram(families: Readonly<Record<string, Family>>, wiring:
     .version(VERSION)
     .option('-c, --config <file>', 'use this configuration; HOLDFAST_CONFIG or holdfast.yaml by default')
     .option('--json', 'print one JSON document on stdout; errors as one on stderr', false)
-    .hook('preAction', (_, command) => {
+    .hook('preAction', () => {
       if (!program.opts<Partial<GlobalOptions>>().config) program.setOptionValue('config', process.env['HOLDFAST_CONFIG'] || DEFAULT_FILE)
-      acceptOldNames(command, createOutput(program.opts<GlobalOptions>().json, streams).note)
     })
     .addHelpText('afterAll', `\nExit codes:\n${exitLines.join('\n')}`)
     .configureOutput({ writeErr: () => {}, writeOut: (text) => void (streams?.out ?? process.stdout).write(text) })
@@ -69,7 +67,7 @@ export function buildProgram(families: Readonly<Record<string, Family>>, wiring:
     async run(args) {
       exitCode = EXIT.ok
       try {
-        await program.parseAsync(withNewName(args, createOutput(args.includes('--json'), streams).note), { from: 'user' })
+        await program.parseAsync(args, { from: 'user' })
         return exitCode
       } catch (error) {
         return fail(error, createOutput(args.includes('--json'), streams), { program, troubleFrom: troubleFrom(commandOf(args)) })

@@ -8,7 +8,6 @@ import { lineOf } from './lines.ts'
 import { checkMeaning } from './meaning.ts'
 import { strayPaths, withWholePaths } from './paths.ts'
 import { type PlacedProblem, type Problem, pathText } from './problem.ts'
-import { renameKeys } from './renamed-keys.ts'
 import { type Config, configSchema } from './schema.ts'
 
 /** With whole paths. Throws CONFIG_INVALID with all problems, also in `details.problems`. */
@@ -36,9 +35,6 @@ export async function loadConfig(path: string): Promise<Config> {
   return withWholePaths(config, folder)
 }
 
-/** One sentence for each old name of a key in the file. */
-export const oldKeysIn = async (path: string): Promise<string[]> => [...new Set(renameKeys(parseDocument(await readFile(path, 'utf8'))))]
-
 /** What every command reads where nothing else is said. */
 export const DEFAULT_FILE = 'holdfast.yaml'
 
@@ -50,7 +46,6 @@ function read(text: string, file: string): { config: Config; placed(problems: Pr
   // Its pretty errors quote the text, which may hold a secret.
   const document = parseDocument(text, { lineCounter: lines, prettyErrors: false })
   if (document.errors.length + document.warnings.length > 0) throw invalid(file, notYaml(document, lines, text))
-  renameKeys(document)
   const value: unknown = document.toJS() ?? {}
   const { success, data, error } = configSchema.safeParse(value)
   const problems = [...(error?.issues ?? []).flatMap((issue) => explain(issue, value)), ...withoutMeaning(value)]

@@ -47,7 +47,6 @@ export const backupInput = z.strictObject({
   description: z.string().optional(),
   schemaVersion: z.union([z.string(), z.number()]).optional(),
   verify: z.enum(PROOF_DEPTHS).optional().describe('verify it right away, to this depth'),
-  prove: z.enum(PROOF_DEPTHS).optional().describe('the old name of verify'),
 })
 export const backupWhenDueInput = z.strictObject({ source, kind: kindToTake.default('snapshot') })
 export const verifyRestoreInput = z.strictObject({

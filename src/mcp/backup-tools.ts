@@ -27,7 +27,7 @@ export function addBackupTools(server: McpServer, parts: AgentParts): void {
   const take = (name: string | undefined, more: { kind: 'manual' | 'scheduled' | 'pre_migration'; [key: string]: unknown }) =>
     answered(async () => {
       requireRole(person, 'operator', 'take a backup')
-      const run = await runFor(parts, 'backup', { ...more, source: sourceFor(config, name), prove: 'full' })
+      const run = await runFor(parts, 'backup', { ...more, source: sourceFor(config, name), verify: 'full' })
       const result = resultOf(run)
       return { run: run.run, ...(result ? await describe(result) : { running: true }) }
     })

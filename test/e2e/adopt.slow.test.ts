@@ -35,7 +35,7 @@ afterAll(() => stack?.close())
 
 describe('adopt', { timeout: 300_000 }, () => {
   it('makes points whose ids are of the time when they were taken, signed like all others', async () => {
-    const done = await cli<AdoptResult>('adopt', 'store', backups())
+    const done = await cli<AdoptResult>('import', 'store', backups())
     expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
     expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
     const { manifest } = await cli<{ manifest: Manifest }>('show', 'store', '20251018_020000_adopted')
@@ -50,7 +50,7 @@ describe('adopt', { timeout: 300_000 }, () => {
   })
 
   it('a second time adopts nothing', async () => {
-    expect(await cli('adopt', 'store', backups())).toMatchObject({ adopted: [], already: 2 })
+    expect(await cli('import', 'store', backups())).toMatchObject({ adopted: [], already: 2 })
     const { points } = await cli<{ points: unknown[] }>('list', 'store', '--tag', 'adopted')
     expect(points).toHaveLength(2)
   })

@@ -28,7 +28,7 @@ beforeAll(async () => {
     },
   })
   sample = stack.samples['events'] as SampleSource
-  id = (await stack.run('backup', { source: 'events', prove: 'full' })).id
+  id = (await stack.run('backup', { source: 'events', verify: 'full' })).id
   await sample.change()
 }, 300_000)
 afterAll(() => stack?.close())

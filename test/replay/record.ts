@@ -47,7 +47,9 @@ async function show(stage: Stage, workflowId: string): Promise<string> {
   const { address, namespace } = stage.temporal
   const args = ['workflow', 'show', '--address', address, '--namespace', namespace, '--workflow-id', workflowId, '--output', 'json']
   const { stdout } = await run({ program: findProgram('temporal'), args }, { maxOutputBytes: 64 * 1024 * 1024 })
-  return withoutMachine(stdout.replaceAll(namespace, 'default'))
+  const { events } = JSON.parse(withoutMachine(stdout.replaceAll(namespace, 'default'))) as { events: unknown[] }
+  // One event per line keeps the files small and their diffs readable.
+  return `{"events":[\n${events.map((event) => JSON.stringify(event)).join(',\n')}\n]}\n`
 }
 
 /** Where it was recorded is nobody's business: no host, no process, no path. */

@@ -76,9 +76,8 @@ describe('a backup of 200 tables', () => {
 
 test('a recorded history says nothing of the machine that it was recorded on', () => {
   for (const name of NAMES) {
-    const identities = [...readFileSync(join(HISTORIES, `${name}.json`), 'utf8').matchAll(/"identity": "([^"]*)"/g)].map(
-      (match) => match[1],
-    )
+    const identities = [...readFileSync(join(HISTORIES, `${name}.json`), 'utf8').matchAll(/"identity":"([^"]*)"/g)].map((match) => match[1])
+    expect(identities, name).not.toEqual([])
     expect(
       [...new Set(identities)].filter((identity) => identity !== '1@worker' && identity !== 'history-service'),
       name,

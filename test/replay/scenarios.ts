@@ -78,6 +78,7 @@ function manyTables(): Fakes {
   const names = Array.from({ length: TABLES }, (_, n) => `table_${n}`)
   const driver: Partial<SourceDriver> = {
     kind: 'postgres-logical',
+    capabilities: { pointInTime: false, incremental: false, hostBound: false, parts: true },
     preflight: async () => ({ versions: { server: '15' }, estimateBytes: 1000, findings: [] }),
     capture: async (_, { id }) => ({
       artifacts: await Promise.all(names.map((name) => putArtifact(store, 'orders', id, name))),
@@ -106,7 +107,7 @@ function manyTables(): Fakes {
 function backups(): Scenario[] {
   const cancelled = createGate()
   return [
-    { name: 'backup', type: 'backup', input: { ...source, prove: 'full', tags: ['nightly'] }, fakes: manyTables() },
+    { name: 'backup', type: 'backup', input: { ...source, verify: 'full', tags: ['nightly'] }, fakes: manyTables() },
     {
       name: 'backup-staged',
       type: 'backup',
@@ -170,7 +171,7 @@ function backups(): Scenario[] {
     {
       name: 'backup-unproved',
       type: 'backup',
-      input: { ...source, prove: 'full' },
+      input: { ...source, verify: 'full' },
       fakes: sourceFakes({ proveRestore: async () => ({ ok: false, failures: ['digest'] }), planRetention: fail }),
     },
   ]

@@ -162,7 +162,7 @@ test('a discard that fails is tried until it is done', async () => {
 
 test('a proof that passes stands in the result', async () => {
   await stage.play(sourceFakes(), async () => {
-    expect(await (await start({ prove: 'restore' })).result()).toMatchObject({ outcome: 'success', proof: { ok: true, depth: 'restore' } })
+    expect(await (await start({ verify: 'restore' })).result()).toMatchObject({ outcome: 'success', proof: { ok: true, depth: 'restore' } })
     expect(stage.ran.indexOf('publish')).toBeLessThan(stage.ran.indexOf('proveRestore'))
   })
 })

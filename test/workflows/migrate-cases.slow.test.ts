@@ -115,7 +115,7 @@ describe('a source with autoVerify', () => {
   test('has every backup proved to the full, unless another depth was asked for', async () => {
     await stage.play(sourceFakes(autoVerify), async () => {
       expect(await (await start('backup', {})).result()).toMatchObject({ proof: { ok: true, depth: 'full' } })
-      expect(await (await start('backup', { prove: 'read' })).result()).toMatchObject({ proof: { ok: true, depth: 'read' } })
+      expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({ proof: { ok: true, depth: 'read' } })
     })
   })
 

@@ -1,5 +1,5 @@
 /** Between fence and promotion: what only the old side has reaches the new one, or somebody answers for it. */
-import { isCancellation, patched } from '@temporalio/workflow'
+import { isCancellation } from '@temporalio/workflow'
 import type { DrainSummary, FailoverReport, FenceSummary, PairPlan, PromoteSummary } from '../../src/contract/failover.ts'
 import { stepsOn } from './hosts.ts'
 import type { StepRunner } from './steps.ts'
@@ -87,7 +87,7 @@ export async function archiveRest({ plan, run }: DrainContext, drain: DrainSumma
 
 /** Where the old side could not be drained, the new one archives what it had received from it and the archive lacks. */
 export async function archiveInherited({ plan, run }: DrainContext, drain: DrainSummary): Promise<DrainSummary> {
-  if (drain.reachable || !patched('archive-inherited')) return drain
+  if (drain.reachable) return drain
   const { group, to, toHost } = plan
   const sent = await run<{ segments: number }>({
     name: 'archiveInherited',

@@ -1,6 +1,6 @@
 /** Nothing acknowledges a write on the old side from here: proved on its host, by a command, or attested by two persons. */
 import { ActivityFailure, TimeoutFailure } from '@temporalio/common'
-import { isCancellation, patched, proxyActivities } from '@temporalio/workflow'
+import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../../activities/pair.ts'
 import type { FenceSummary, PairPlan } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/messages.ts'
@@ -40,7 +40,7 @@ export async function fenceOld({ plan, mode, view, steering }: FenceContext): Pr
         answers = false
         continue
       }
-      if (answers && again && code === 'FENCE_UNPROVEN' && patched('fence-again')) {
+      if (answers && again && code === 'FENCE_UNPROVEN') {
         // Once by itself: nobody should have to be woken for what a second look proves, and fencing twice harms nothing.
         again = false
         continue
@@ -52,7 +52,7 @@ export async function fenceOld({ plan, mode, view, steering }: FenceContext): Pr
       const decision = await askPersons({ plan, view, steering }, `${code}: ${message}`)
       if (decision === 'retry') {
         // Its worker may be back, and what is proved on the host is worth more than what a command says.
-        answers = patched('retry-on-host')
+        answers = true
         continue
       }
       view.step(NAME, 'done', `confirmed by ${decision.actor} and ${decision.secondPerson}`)

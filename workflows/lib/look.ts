@@ -1,5 +1,5 @@
 /** Both sides of a pair as their own hosts see them, within seconds: a host that does not answer is a finding, not a wait. */
-import { isCancellation, patched, proxyActivities } from '@temporalio/workflow'
+import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { HostActivities } from '../../activities/host.ts'
 import type { PairActivities } from '../../activities/pair.ts'
 import type { PairMode, PairPlan, SiteFacts } from '../../src/contract/failover.ts'
@@ -16,7 +16,7 @@ const LOOKS = 3
 
 export async function planFor(group: string, sites: Record<string, string>, mode: PairMode): Promise<PairPlan> {
   let facts = await lookAtAll(group, sites)
-  for (let looks = 1; looks < LOOKS && !answers(facts, mode) && patched('look-again'); looks++) facts = await lookAtAll(group, sites)
+  for (let looks = 1; looks < LOOKS && !answers(facts, mode); looks++) facts = await lookAtAll(group, sites)
   return pair.planSwitch.executeWithOptions({ summary: `${group} ${mode}` }, [{ group, mode, facts }])
 }
 

@@ -1,5 +1,5 @@
 /** A point that its repository no longer gives back whole, looked for where it has copies. */
-import { isCancellation, patched, proxyActivities } from '@temporalio/workflow'
+import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import { AT_FAULT } from '../../src/core/places.ts'
 import { failure, partsOf } from './failure.ts'
@@ -50,8 +50,7 @@ export async function wherever<T>(
     if (first && code === ARCHIVED) archived ??= at.repository
     first ??= end
     why ??= problem
-    // Runs of before there were copies end here.
-    if (fixed || !patched('copies')) return first()
+    if (fixed) return first()
     tried.push(at.repository ?? '')
     const { repository } = await otherPlace({ source, id, tried })
     if (repository === undefined && archived !== undefined) throw onlyArchived(source, id, archived, why)
@@ -75,7 +74,7 @@ async function lookAt<T>(place: Place, look: (place: Place) => Promise<T>, probl
     return { end: () => ({ result, place, warnings: [] }), problem: problemOf(result), code: undefined }
   } catch (error) {
     const { code, message } = partsOf(error)
-    if (isCancellation(error) || !(AT_FAULT.includes(code) || (code === ARCHIVED && patched('archived-copies')))) throw error
+    if (isCancellation(error) || !(AT_FAULT.includes(code) || code === ARCHIVED)) throw error
     const end = (): Looked<T> => {
       throw error
     }

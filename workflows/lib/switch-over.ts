@@ -2,7 +2,7 @@
  * The part that failover and failback share: fence, drain, the point of no return, promote, traffic, first good write.
  * Every phase ends where the next begins, so that they add up to the whole.
  */
-import { CancellationScope, isCancellation, patched, proxyActivities } from '@temporalio/workflow'
+import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../../activities/pair.ts'
 import {
   type DrainSummary,
@@ -69,7 +69,7 @@ export function createClock(from: number): Clock {
 
 export async function switchOver(context: SwitchContext): Promise<SwitchResult> {
   const { plan, mode, view, saga, clock } = context
-  if (mode === 'planned' && patched('prepare-stop')) {
+  if (mode === 'planned') {
     await prepareStop(context)
     clock.mark('approval')
   }

@@ -1,5 +1,5 @@
 /** Points in an archive, which gives them back hours after it was asked: the run waits, and holds no lock meanwhile. */
-import { isCancellation, patched, proxyActivities, sleep } from '@temporalio/workflow'
+import { isCancellation, proxyActivities, sleep } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import type { Thaw } from '../../activities/thaw.ts'
 import { failure, rootFailure } from './failure.ts'
@@ -102,7 +102,7 @@ async function look({ archived: _, ...place }: ArchivedPoint): Promise<Thaw | un
     return await thawPoint.executeWithOptions({ summary: `thaw ${place.id}` }, [{ ...place, ask: true }])
   } catch (error) {
     const { code } = rootFailure(error)
-    if (code === 'NOT_FOUND' && patched('gone-meanwhile')) return { archived: 0, left: 0, tier: '', lookSeconds: 0 }
+    if (code === 'NOT_FOUND') return { archived: 0, left: 0, tier: '', lookSeconds: 0 }
     if (isCancellation(error) || code !== 'STORE_UNREACHABLE') throw error
     return undefined
   }

@@ -1,5 +1,5 @@
 /** What a schedule starts waits for its window, and may have to be done when that closes. */
-import { CancellationScope, isCancellation, patched, proxyActivities, sleep, workflowInfo } from '@temporalio/workflow'
+import { CancellationScope, isCancellation, proxyActivities, sleep, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../../activities/backup.ts'
 import { failure } from './failure.ts'
 import { control } from './options.ts'
@@ -10,7 +10,7 @@ const { windowOf } = proxyActivities<BackupActivities>(control)
 /** Runs the body, at once where a person asked for it. Throws WINDOW_CLOSED where it had to be stopped. */
 export async function inWindow<T>(source: string, view: View, body: () => Promise<T>): Promise<T> {
   const bySchedule = workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
-  const closesAt = bySchedule && patched('windows') ? await opened(source, view) : undefined
+  const closesAt = bySchedule ? await opened(source, view) : undefined
   if (closesAt === undefined) return body()
   const scope = new CancellationScope({ cancellable: true, timeout: Math.max(1, closesAt - Date.now()) })
   try {

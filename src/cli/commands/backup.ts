@@ -8,7 +8,6 @@ import { again, type CommandContext, DETACH, RETRIEVE } from '../context.ts'
 import { bytes } from '../../core/readable.ts'
 import { quoted } from '../../core/shell.ts'
 import type { Action } from '../program.ts'
-import { RenamedOption } from '../renamed-option.ts'
 import { prunedLines, retentionLines } from '../retention-report.ts'
 import { requireValid } from '../../runs/start.ts'
 import { runWorkflow } from '../run-workflow.ts'
@@ -42,7 +41,6 @@ export function addBackupCommands(program: Command, action: Action): void {
     .option('-d, --description <text>', 'say what it is for')
     .option('--schema-version <version>', "record the version of the application's schema")
     .option('--verify <depth>', `verify it right away: ${DEPTHS}`)
-    .addOption(new RenamedOption('--prove <depth>', '--verify'))
     .option(...DETACH)
     .action(action(backup))
   program
@@ -50,11 +48,9 @@ export function addBackupCommands(program: Command, action: Action): void {
     .description('verify a recovery point (the newest, or "random") by restoring it')
     .option('--depth <depth>', `choose ${DEPTHS}; the last two restore it`, 'full')
     .option('--unverified', 'verify every unverified recovery point; continue after a failure', false)
-    .addOption(new RenamedOption('--unproved', '--unverified'))
     .option('--keep', 'leave the restored instance running', false)
     .option('--repository <name>', 'verify the replica in this repository')
     .option(...RETRIEVE)
-    .addOption(new RenamedOption('--thaw', '--retrieve'))
     .option(...DETACH)
     .action(action(verify))
   program

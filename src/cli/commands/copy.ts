@@ -4,7 +4,6 @@ import type { CopyReport } from '../../contract/results.ts'
 import { bytes } from '../../core/readable.ts'
 import { DETACH, RETRIEVE } from '../context.ts'
 import type { Action } from '../program.ts'
-import { RenamedOption } from '../renamed-option.ts'
 import { prunedLines } from '../retention-report.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
@@ -14,7 +13,6 @@ export function addCopyCommand(program: Command, action: Action): void {
     .description('copy missing recovery points to the other repositories of a source')
     .option('--to <repository>', 'copy only to this repository')
     .option(...RETRIEVE)
-    .addOption(new RenamedOption('--thaw', '--retrieve'))
     .option(...DETACH)
     .action(
       action(async (context, source: string, { to, retrieve: thaw, detach }: { to?: string; retrieve: boolean; detach: boolean }) => {

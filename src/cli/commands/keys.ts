@@ -10,7 +10,6 @@ import type { CommandContext } from '../context.ts'
 import { writeNew } from '../init/files.ts'
 import { DETACH, RETRIEVE } from '../context.ts'
 import type { Action } from '../program.ts'
-import { RenamedOption } from '../renamed-option.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 export function addKeyCommands(program: Command, action: Action): void {
@@ -19,7 +18,6 @@ export function addKeyCommands(program: Command, action: Action): void {
     .description('make existing recovery points readable for the configured recipients')
     .option('--dry-run', 'show how many are not readable for them, and change nothing', false)
     .option(...RETRIEVE)
-    .addOption(new RenamedOption('--thaw', '--retrieve'))
     .option(...DETACH)
     .action(action(rotate))
   program

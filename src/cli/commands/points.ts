@@ -13,7 +13,6 @@ import { bytes } from '../../core/readable.ts'
 import { columns } from '../output.ts'
 import { openPoint, type PlacedPoint, type Places, surveyPlaces } from '../../state/points.ts'
 import type { Action } from '../program.ts'
-import { RenamedOption } from '../renamed-option.ts'
 import { copiesLines } from '../status-lines.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
@@ -30,7 +29,6 @@ export function addPointCommands(program: Command, action: Action): void {
     .description('list recovery points, oldest first')
     .option('-k, --kind <kind>', 'list only this kind, like full or manual', oneOf(POINT_KINDS))
     .option('--verified', 'list only verified ones', false)
-    .addOption(new RenamedOption('--good', '--verified'))
     .option('-t, --tag <tag>', 'list only those with this tag')
     .option('--signed-by <key>', 'list only those with a record that this key signed')
     .action(

@@ -6,7 +6,6 @@ import { again, byOption, type CommandContext } from '../context.ts'
 import { progressText } from '../../runs/progress.ts'
 import { restoreOffline } from '../offline.ts'
 import type { Action } from '../program.ts'
-import { RenamedOption } from '../renamed-option.ts'
 import { runWorkflow } from '../run-workflow.ts'
 import { addCopyBackCommand, restoreTables } from './tables.ts'
 
@@ -48,7 +47,6 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .usage('[options] <source> [point]')
     .description('restore a recovery point (the newest) to a new instance, or in place')
     .option('--in-place', 'replace the live database; the old one is backed up first', false)
-    .addOption(new RenamedOption('--live', '--in-place'))
     .option('--confirm <fingerprint>', 'with --in-place: confirm which live database is replaced')
     .option('--no-safety-backup', 'with --in-place: do not back up the live database first')
     .addOption(byOption())

@@ -4,7 +4,7 @@ import { EXIT } from '../../core/errors.ts'
 import { comingClockChanges } from '../../temporal/clock-change-spec.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
-import { loadConfig, oldKeysIn } from '../../config/load.ts'
+import { loadConfig } from '../../config/load.ts'
 import { rulesByDefault } from '../../config/retention-rules.ts'
 import { again, type CommandContext, withClient, portOf } from '../context.ts'
 import { outside, outsideLines } from '../doctor/bare.ts'
@@ -65,7 +65,6 @@ export function addSetupCommands(program: Command, action: Action): void {
     .action(
       action(async (context, o: { roles: string }) => {
         const { options, output } = context
-        for (const said of await oldKeysIn(options.config)) output.note(`${options.config}: ${said}`)
         await context.wiring.serve({
           configFile: options.config,
           roles: o.roles,

@@ -1,5 +1,5 @@
 /** Everything the configuration names, looked at from this machine. Changes nothing but probe objects that it removes. */
-import { loadConfig, oldKeysIn } from '../../config/load.ts'
+import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { CommandContext, OpenedServices } from '../context.ts'
@@ -34,14 +34,12 @@ export async function examine({ options, wiring }: CommandContext, only: readonl
       next: `choose from ${AREAS.join(', ')}`,
     })
   const config = await loadConfig(options.config)
-  const oldKeys = await oldKeysIn(options.config)
   const services = await wiring.openServices(config)
   try {
     const areas = AREAS.filter((area) => only.includes(area))
     const examined = await Promise.all(
       areas.map(async (area) => {
         const findings = collect(area)
-        if (area === 'config') for (const said of oldKeys) findings.say(false, options.config, 'renamed key', said, 'use the new name')
         await findings.guard(area, 'examination', () => EXAMINE[area](config, findings, services))
         return findings.all
       }),

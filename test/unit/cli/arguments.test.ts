@@ -41,18 +41,12 @@ describe('--help', () => {
   })
 })
 
-it('the old name of an option works, and the new one is told; not with --json, where stderr has errors only', async () => {
-  const { stderr } = await holdfast(...NOWHERE, 'verify', 'orders', 'x', '--unproved')
-  expect(stderr).toContain('--unproved is now called --unverified')
-  expect(stderr).toContain('--unverified cannot be combined with a recovery point')
-  const silent = await holdfast('--json', ...NOWHERE, 'verify', 'orders', 'x', '--unproved')
-  expect(JSON.parse(silent.stderr).error.next).toBe('holdfast verify orders --unverified')
-})
-
-it('so does the old name of a command, also behind global options', async () => {
-  const { stderr } = await holdfast(...NOWHERE, 'adopt', 'adopt')
-  expect(stderr).toMatch(/^adopt is now called import; .*\nCONFIG_INVALID: Cannot read the configuration/)
-  expect((await holdfast('adopt', '--help')).stdout).toContain('holdfast import [options] <source>')
+it('refuses --unverified together with a recovery point, and names the command to run', async () => {
+  const { stderr } = await holdfast('--json', ...NOWHERE, 'verify', 'orders', 'x', '--unverified')
+  expect(JSON.parse(stderr).error).toMatchObject({
+    message: expect.stringContaining('--unverified cannot be combined with a recovery point'),
+    next: 'holdfast verify orders --unverified',
+  })
 })
 
 describe('wrong words', () => {
