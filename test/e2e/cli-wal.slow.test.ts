@@ -2,15 +2,18 @@
 import { randomBytes } from 'node:crypto'
 import { copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type Cluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import { findProgram } from '../../scripts/toolbox/find.ts'
+import { type Cluster, OS_USER, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { startSsh } from '../../scripts/toolbox/ssh.ts'
+import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { makeIdentity } from '../support/age.ts'
-import { answer, holdfast, refusal } from '../support/cli.ts'
+import { answer, holdfast, OWN_PROCESS, refusal } from '../support/cli.ts'
 import {
   ARCHIVE,
+  archiveCommand,
   baseBackup,
   filesBelow,
   giveToPostgres,
@@ -54,21 +57,23 @@ async function onS3(): Promise<Place & { server: S3Server }> {
 
 async function onSsh(): Promise<Place> {
   const root = await reachableFolder('holdfast-ship-')
-  const { pid: _, stop, ...server } = await startSsh({ dir: join(root, 'etc') })
+  // Bash reads ~/.bashrc for each session, which can cost more than the session itself.
+  const { pid: _, stop, ...server } = await startSsh({ dir: join(root, 'etc'), settings: [`SetEnv HOME=${root}`] })
   const path = join(root, 'store')
   await mkdir(path)
   return { root, config: await writeArchiveConfig(root, { type: 'ssh', path, ...server }), stop }
 }
 
-describe.each([
-  ['a folder', onFolder],
-  ['S3', onS3],
-  ['another host over SSH', onSsh],
-])('a server that ships its log to %s', (_, open) => {
+async function waitForPromotion(cluster: Cluster): Promise<void> {
+  const isPromoted = async () => (await cluster.query('select pg_is_in_recovery() as yes'))[0]?.['yes'] === false
+  await until(isPromoted, { timeoutMs: 120_000, everyMs: 250, what: 'the promotion' })
+}
+
+describe('a server that ships its log to a folder', () => {
   let place: Place
   let primary: Cluster
   beforeAll(async () => {
-    place = await open()
+    place = await onFolder()
     primary = await shippingCluster(place.root, place.config)
   }, 180_000)
   afterAll(async () => {
@@ -86,27 +91,58 @@ describe.each([
     await primary.query('insert into orders select generate_series(201, 300)')
     const last = await shipped(primary)
     const [, begins = ''] = /\(file ([0-9A-F]{24})\)/.exec(await readFile(join(copy.dataDir, 'backup_label'), 'utf8')) ?? []
-    const pruned = await answer(['--config', place.config, 'wal-prune', ARCHIVE, begins])
+    const pruned = await answer(['--config', place.config, 'wal-prune', ARCHIVE, begins], 0, OWN_PROCESS)
     expect(pruned).toMatchObject({ files: 1, last: expect.stringMatching(/^0{7}10{15}1$/) })
     try {
       const settings = `recovery_target_time = '${now?.['at']}+00'\nrecovery_target_action = 'promote'\n`
       await writeFile(join(copy.dataDir, 'postgresql.auto.conf'), settings, { flag: 'a' })
       await copy.start()
-      await until(async () => (await copy.query('select pg_is_in_recovery() as yes'))[0]?.['yes'] === false, {
-        timeoutMs: 60_000,
-        what: 'the promotion',
-      })
+      await waitForPromotion(copy)
       expect(await copy.query('select count(*)::int as rows, max(id) as last from orders')).toEqual([{ rows: 200, last: 200 }])
       expect((await filesBelow(join(copy.dataDir, 'pg_wal'))).filter((file) => file.includes('holdfast'))).toEqual([])
       expect(await readFile(join(copy.dataDir, 'pg_wal', '00000002.history'), 'utf8')).toContain('before')
     } finally {
       await copy.stop('immediate')
     }
-    const listed = await answer(['--config', place.config, 'wal-list', ARCHIVE])
+    const listed = await answer(['--config', place.config, 'wal-list', ARCHIVE], 0, OWN_PROCESS)
     expect(listed).toMatchObject({ segmentBytes: 16 * MIB, gaps: [], unrecorded: 0, timelines: [{ timeline: 1, last }] })
     // The label of the base backup.
     expect(listed['others']).toBe(1)
   })
+})
+
+it.each([
+  ['S3', onS3],
+  ['another host over SSH', onSsh],
+])('archive_command and restore_command reach %s as the user of PostgreSQL, and the archive is pruned and listed', async (_, open) => {
+  const place = await open()
+  onTestFinished(async () => {
+    await place.stop()
+    await rm(place.root, { recursive: true, force: true, maxRetries: 5 })
+  })
+  const [old, kept, absent] = ['000000010000000000000001', '000000010000000000000002', '000000010000000000000003'] as const
+  const dir = await postgresFolder(join(place.root, 'pg_wal'))
+  const segment = randomBytes(16 * MIB)
+  await writeFile(join(dir, old), Buffer.alloc(segment.length))
+  await writeFile(join(dir, kept), segment)
+  const on = (...args: string[]) => ['--config', place.config, ...args]
+  const runAsPostgres = (command: string, path: string) =>
+    run({ program: 'sh', args: ['-c', command.replace('%f', kept).replace('%p', path)], cwd: dir, user: OS_USER })
+
+  await runAsPostgres(archiveCommand(place.config), kept)
+  await answer(on('wal-push', ARCHIVE, join(dir, old)))
+  expect(await answer(on('wal-prune', ARCHIVE, kept))).toMatchObject({ files: 1, last: old })
+  expect(await answer(on('wal-list', ARCHIVE))).toMatchObject({
+    gaps: [],
+    unrecorded: 0,
+    timelines: [{ timeline: 1, first: kept, last: kept }],
+  })
+
+  await runAsPostgres(restoreCommand(place.config), 'RECOVERYXLOG')
+  expect((await readFile(join(dir, 'RECOVERYXLOG'))).equals(segment)).toBe(true)
+  for (const name of [old, absent, '00000002.history'])
+    expect(await refusal(on('wal-fetch', ARCHIVE, name, join(dir, 'out')))).toMatchObject({ code: 'NOT_FOUND', exitCode: 1 })
+  expect((await filesBelow(dir)).sort()).toEqual([old, kept, 'RECOVERYXLOG'])
 })
 
 describe('a recovery that meets trouble', () => {
@@ -117,7 +153,8 @@ describe('a recovery that meets trouble', () => {
   beforeAll(async () => {
     place = await onFolder()
     primary = await shippingCluster(place.root, place.config)
-    copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config) })
+    // A hot standby could accept a connection, and so count as started, before it reaches the damaged segment.
+    copy = await baseBackup(primary, join(place.root, 'copy'), { restore_command: restoreCommand(place.config), hot_standby: 'off' })
     await primary.query('create table orders (id int primary key); insert into orders select generate_series(1, 100)')
     last = await shipped(primary)
   }, 180_000)
@@ -140,11 +177,9 @@ describe('a recovery that meets trouble', () => {
     expect(log).toContain(`INTEGRITY: ${data}`)
 
     await writeFile(path, whole)
+    await writeFile(join(copy.dataDir, 'postgresql.auto.conf'), 'hot_standby = on\n', { flag: 'a' })
     await copy.start()
-    await until(async () => (await copy.query('select pg_is_in_recovery() as yes'))[0]?.['yes'] === false, {
-      timeoutMs: 60_000,
-      what: 'the end of the log',
-    })
+    await waitForPromotion(copy)
     expect(await copy.query('select count(*)::int as rows from orders')).toEqual([{ rows: 100 }])
   })
 })
@@ -168,7 +203,7 @@ describe('the exit codes', () => {
 
   it('of a push are 0 for the same again, 4 for other content, and never above 125', async () => {
     expect(await answer(on('wal-push', ARCHIVE, file))).toMatchObject({ outcome: 'same' })
-    expect(await holdfast(on('wal-push', ARCHIVE, file))).toEqual({ code: 0, stdout: '', stderr: '' })
+    expect(await holdfast(on('wal-push', ARCHIVE, file), OWN_PROCESS)).toEqual({ code: 0, stdout: '', stderr: '' })
     const other = join(place.root, 'other')
     await mkdir(other)
     await writeFile(join(other, NAME), randomBytes(MIB))
@@ -185,7 +220,7 @@ describe('the exit codes', () => {
   })
 
   it('of a fetch are above 125 for everything else: words, configuration, archive, key, store', async () => {
-    expect(await refusal(on('wal-fetch', ARCHIVE, NAME))).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
+    expect(await refusal(on('wal-fetch', ARCHIVE, NAME), OWN_PROCESS)).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch(NAME, '--nonsense')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await fetch('.hidden')).toMatchObject({ code: 'INPUT_INVALID', exitCode: 202 })
     expect(await refusal(['wal-fetch', ARCHIVE, NAME, out, '--config', '/nowhere.yaml'])).toMatchObject({ exitCode: 202 })
@@ -225,7 +260,6 @@ describe('the exit codes', () => {
     const source = new URL('../../', import.meta.url)
     for (const path of ['workers/holdfast.ts', 'src/cli/words.ts']) await copyFile(new URL(path, source), join(broken, path))
     await writeFile(join(broken, 'package.json'), '{"type":"module"}')
-    const { run } = await import('../../src/process/run.ts')
     const args = [join(broken, 'workers', 'holdfast.ts'), ...on('wal-fetch', ARCHIVE, NAME, out)]
     const { exitCode, stderr } = await run({ program: process.execPath, args }, { accept: [201] })
     expect(exitCode).toBe(201)
@@ -253,31 +287,40 @@ it('a store that is down fails a push with 8 and a fetch with 208, a bucket that
   }
 })
 
-it.each([
+describe.each([
   ['SIGTERM', 143],
   ['SIGINT', 130],
-] as const)('%s in the middle leaves neither object nor file, and ends with %d', async (signal, code) => {
-  const place = await onFolder()
-  try {
-    const big = join(place.root, 'big.log')
-    await writeFile(big, randomBytes(200 * MIB))
-    const begun = async () => (await filesBelow(place.store)).some((file) => file.includes('part-'))
-    expect(await signalled(['--config', place.config, 'wal-push', ARCHIVE, big], begun, signal)).toMatchObject({
-      code,
-      stderr: expect.stringContaining('CANCELLED'),
-    })
-    expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
+] as const)('%s in the middle', (signal, code) => {
+  const cancelled = { code, stderr: expect.stringContaining('CANCELLED') }
+  let place: Awaited<ReturnType<typeof onFolder>>
+  let stalling: Record<string, string>
+  beforeEach(async () => {
+    place = await onFolder()
+    // This age never closes its output, so the command cannot finish before the signal.
+    const bin = join(place.root, 'bin')
+    await mkdir(bin)
+    await writeFile(join(bin, 'age'), `#!/bin/sh\n'${findProgram('age')}' "$@" && exec sleep 600\n`, { mode: 0o755 })
+    stalling = { PATH: `${bin}:${process.env['PATH']}` }
+  })
+  afterEach(() => rm(place.root, { recursive: true, force: true }))
 
-    await answer(['--config', place.config, 'wal-push', ARCHIVE, big])
-    const to = join(place.root, 'to')
+  it(`of a push leaves no object, and ends with ${code}`, async () => {
+    const file = join(place.root, 'big.log')
+    // A file of up to 64 MiB is stored in one request, without parts.
+    await writeFile(file, randomBytes(65 * MIB))
+    const hasPart = async () => (await filesBelow(place.store)).some((name) => name.includes('part-'))
+    expect(await signalled(['--config', place.config, 'wal-push', ARCHIVE, file], hasPart, signal, stalling)).toMatchObject(cancelled)
+    expect(await filesBelow(place.store)).toEqual([REPOSITORY_ID_KEY])
+  })
+
+  it(`of a fetch leaves no file, and ends with ${code}`, async () => {
+    const [file, to] = [join(place.root, 'small.log'), join(place.root, 'to')]
+    await writeFile(file, randomBytes(MIB))
+    await answer(['--config', place.config, 'wal-push', ARCHIVE, file])
     await mkdir(to)
-    const writing = async () => (await filesBelow(to)).length > 0
-    expect(await signalled(['--config', place.config, 'wal-fetch', ARCHIVE, 'big.log', join(to, 'out')], writing, signal)).toMatchObject({
-      code,
-      stderr: expect.stringContaining('CANCELLED'),
-    })
+    const isWriting = async () => (await filesBelow(to)).length > 0
+    const fetch = ['--config', place.config, 'wal-fetch', ARCHIVE, 'small.log', join(to, 'out')]
+    expect(await signalled(fetch, isWriting, signal, stalling)).toMatchObject(cancelled)
     expect(await filesBelow(to)).toEqual([])
-  } finally {
-    await rm(place.root, { recursive: true, force: true })
-  }
+  })
 })

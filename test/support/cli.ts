@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process'
 import { fileURLToPath } from 'node:url'
 import { expect } from 'vitest'
 import { createProgram } from '../../src/cli/program.ts'
-import { commandOf, WAL_COMMANDS } from '../../src/cli/words.ts'
+import { commandOf } from '../../src/cli/words.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { openServices } from '../../workers/services.ts'
@@ -12,8 +12,11 @@ import { catchStreams } from '../unit/cli/support.ts'
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const ANY_EXIT = Array.from({ length: 256 }, (_, code) => code)
 
-/** Services, and the commands that PostgreSQL runs. Only the executable sets them up as in production. */
-const STANDALONE_COMMANDS = ['worker', 'dev', ...WAL_COMMANDS]
+/** Services. Only the executable sets them up as in production. */
+const STANDALONE_COMMANDS = ['worker', 'dev']
+
+/** An environment that changes nothing, for a command that must run in its own process. */
+export const OWN_PROCESS = { HOLDFAST_LOG_LEVEL: 'warn' }
 
 export interface Said {
   code: number

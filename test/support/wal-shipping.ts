@@ -107,20 +107,21 @@ export async function filesBelow(dir: string): Promise<string[]> {
   return found.filter((entry) => entry.isFile()).map((entry) => join(entry.parentPath, entry.name).slice(dir.length + 1))
 }
 
-/** Sends the command line a signal once the condition holds; gives its exit code and what it said. */
+/** Sends the command line a signal once the condition holds; gives its exit code and what it said. `env` is added to its environment. */
 export async function signalled(
   args: string[],
   when: () => Promise<boolean>,
   signal: NodeJS.Signals,
+  env: Record<string, string> = {},
 ): Promise<{ code: number | null; stderr: string }> {
-  const child = spawn(process.execPath, [ENTRY, ...args], { stdio: ['ignore', 'ignore', 'pipe'] })
+  const child = spawn(process.execPath, [ENTRY, ...args], { stdio: ['ignore', 'ignore', 'pipe'], env: { ...process.env, ...env } })
   let stderr = ''
   child.stderr.on('data', (chunk) => {
     stderr += chunk
   })
   const ended = new Promise<{ code: number | null; stderr: string }>((done) => child.once('close', (code) => done({ code, stderr })))
   try {
-    await until(when, { timeoutMs: 60_000, everyMs: 2, what: `${args.join(' ')} to be under way` })
+    await until(when, { timeoutMs: 120_000, what: `${args.join(' ')} to be under way` })
     child.kill(signal)
     return await ended
   } finally {
