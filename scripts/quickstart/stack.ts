@@ -68,6 +68,8 @@ export interface StackOptions {
   dir?: string
   /** Sources beside the pair: one of every kind that can be installed. */
   samples?: readonly (readonly [name: string, open: () => Promise<OpenSample>])[]
+  /** True by default. Without a worker, `workerEnded` never settles. */
+  hasWorker?: boolean
   /** Changes holdfast.yaml before it is written. */
   adjust?: (config: Configuration) => void
 }
@@ -147,9 +149,10 @@ export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal
   const config = await loadConfig(configFile)
   const client = await connectClient({ address: temporal.address, namespace: temporal.namespace })
   const env = Object.assign({}, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
-  const worker = await begin('a worker', () => startWorkerProcess(dir, configFile, { env, roles: `${PAIR_ROLES},host:here` }))
+  const startWorker = () => startWorkerProcess(dir, configFile, { env, roles: `${PAIR_ROLES},host:here` })
+  const worker = (options.hasWorker ?? true) ? await begin('a worker', startWorker) : undefined
   const parts = { dir, configFile, config, client, temporal, s3, dns, pair, samples }
-  return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker.exited }
+  return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker?.exited ?? new Promise(() => {}) }
 }
 
 /** pgBackRest compares the certificate with names only, never with an address. */

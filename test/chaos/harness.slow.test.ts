@@ -2,13 +2,13 @@ import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { Client, Connection } from '@temporalio/client'
+import { Client, Connection, type WorkflowHandle } from '@temporalio/client'
 import { bundleWorkflowCode } from '@temporalio/worker'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { type CrashResult, runWithCrash } from '../support/crash/harness.ts'
+import { type CrashResult, runWithCrash, type SecondKill } from '../support/crash/harness.ts'
 import { activitiesOf } from '../support/crash/history.ts'
 import type { CrashTime } from '../support/crash/plan.ts'
 
@@ -20,6 +20,7 @@ let client: Client
 let shared: string
 let bundle: string
 let folder: string
+let killedRun: WorkflowHandle | undefined
 
 beforeAll(async () => {
   shared = await mkdtemp(join(tmpdir(), 'holdfast-harness-'))
@@ -45,16 +46,20 @@ afterEach(async () => {
   await rm(folder, { recursive: true, force: true })
 })
 
-function crash(activity: string, when: CrashTime): Promise<CrashResult> {
+function crash(activity: string, when: CrashTime, secondKill?: SecondKill): Promise<CrashResult> {
+  // The tests of a kill count attempts, so only the attempt of the killed worker may time out.
+  const timeoutMs = when.startsWith('freeze') ? 3_000 : 20_000
   const taskQueue = `demo-${Math.random().toString(36).slice(2)}`
   const startWorkflow = () =>
-    client.workflow.start('crashDemo', { taskQueue, workflowId: taskQueue, workflowTaskTimeout: '2s', args: [{ folder }] })
+    client.workflow.start('crashDemo', { taskQueue, workflowId: taskQueue, workflowTaskTimeout: '2s', args: [{ folder }, timeoutMs] })
   return runWithCrash({
     workerEntry: join(DEMO, 'worker.ts'),
     workerArgs: [server.address, taskQueue, bundle],
     startWorkflow,
     activity,
     when,
+    secondKill,
+    timeoutMs: 200_000,
   })
 }
 
@@ -66,22 +71,18 @@ const lines = (name: string) => readFile(join(folder, name), 'utf8').then((text)
 
 describe('the crash harness', () => {
   it('kills a worker before the effect: the second attempt has it, once', async () => {
-    const { outcome, crashed, late } = await crash('append', 'before')
+    const { handle, outcome, crashed, late } = await crash('append#2', 'before')
+    killedRun = handle
     expect(outcome).toEqual({ value: { append: 2, create: 1 } })
     expect(crashed).toMatchObject({ activityType: 'append', attempt: 1 })
     expect(late).toBeUndefined()
     expect(await lines('appended')).toEqual(['2'])
   })
 
-  it('kills a worker after the effect: an idempotent activity does not double it', async () => {
-    const { outcome } = await crash('create', 'after')
-    expect(outcome).toEqual({ value: { append: 1, create: 2 } })
+  it('kills two workers after an effect: an idempotent activity does not double it, and one that is not is found out', async () => {
+    const { outcome } = await crash('create', 'after', { activity: 'append', when: 'after' })
+    expect(outcome).toEqual({ value: { append: 2, create: 2 } })
     expect(await lines('created')).toEqual(['1'])
-  })
-
-  it('kills a worker after the effect: one that is not idempotent is found out', async () => {
-    const { outcome } = await crash('append', 'after')
-    expect(outcome).toEqual({ value: { append: 2, create: 1 } })
     expect(await lines('appended')).toEqual(['1', '2'])
   })
 
@@ -112,7 +113,7 @@ describe('the crash harness', () => {
 
 describe('the activities of a history', () => {
   it('are the same from the server and from what the command line prints', async () => {
-    const { handle } = await crash('append#2', 'before')
+    const handle = killedRun ?? (await crash('append#2', 'before')).handle
     const expected = [
       { type: 'create', id: '1', local: false, name: 'create' },
       { type: 'append', id: '2', local: false, name: 'append' },

@@ -10,7 +10,13 @@ import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
 import { type Daemon, startDaemon } from '../../../src/process/daemon.ts'
 import { until } from '../../../src/process/wait.ts'
-import { CRASH_ENV, type CrashTime, encodePlan, filesOf } from './plan.ts'
+import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, filesOf } from './plan.ts'
+
+/** A kill of the worker that took over, later in the same run. */
+export interface SecondKill {
+  activity: string
+  when: 'before' | 'after'
+}
 
 export interface CrashOptions {
   /** The worker's own file; it is started as it is, with the interceptor loaded before it. */
@@ -21,6 +27,8 @@ export interface CrashOptions {
   /** Activity type, or `type#id` as activitiesOf names it. */
   activity: string
   when: CrashTime
+  /** Only where `when` kills the first worker. A third worker then ends the run. */
+  secondKill?: SecondKill | undefined
   /** A frozen worker is thawed once the same activity begins again, or the run ends, or this says so. */
   thawWhen?(): boolean | Promise<boolean>
   /** For the whole of it; 120 s by default. */
@@ -39,7 +47,7 @@ export interface CrashResult {
   outcome: { value: unknown } | { error: unknown }
   /** The attempt that was hit; none in a calm run. */
   crashed?: Hit
-  /** What every process that the workers started has in its environment, under CRASH_ENV. */
+  /** Part of the value of CRASH_ENV in every process that the workers started. */
   mark: string
   /** How the activity of a frozen and thawed worker ended, long after Temporal gave it up. */
   late?: 'resolved' | 'rejected'
@@ -84,7 +92,7 @@ class CrashRun {
   }
 
   async go(): Promise<CrashResult> {
-    const first = await this.#startWorker('first')
+    const first = await this.#startWorker('first', this.#plan)
     const handle = await this.#options.startWorkflow()
     const beside = this.#options.alongside?.(handle)
     beside?.catch(() => {})
@@ -103,28 +111,37 @@ class CrashRun {
     await this.#options.beforeStop?.()
     const hit = this.#options.when === 'never' ? {} : { crashed: this.#record(this.#files.crashed) }
     const late = this.#frozen ? { late: this.#record(this.#files.late).outcome } : {}
-    return { handle, outcome, mark: this.#mark, ...hit, ...late }
+    return { handle, outcome, mark: this.#files.crashed, ...hit, ...late }
   }
 
   get #frozen(): boolean {
     return this.#options.when.startsWith('freeze')
   }
 
-  get #mark(): string {
+  get #plan(): CrashPlan {
     const { activity, when } = this.#options
-    return encodePlan({ activity, when, marker: this.#files.crashed })
+    return { activity, when, marker: this.#files.crashed }
+  }
+
+  async #waitForCrash(worker: Daemon, { marker }: CrashPlan, over: () => boolean): Promise<void> {
+    await this.#wait('the worker to crash', () => {
+      const alive = stateOf(worker.pid) !== undefined
+      const crashed = existsSync(marker) || over()
+      if (!crashed && !alive) throw endedByItself(worker)
+      return crashed
+    })
+    if (!existsSync(marker)) throw new Error('the run ended without this activity')
+    await this.#wait('the worker to be gone', () => (this.#frozen ? stateOf(worker.pid) === 'T' : !stateOf(worker.pid)))
   }
 
   async #crash(first: Daemon, over: () => boolean): Promise<void> {
-    await this.#wait('the worker to crash', () => {
-      const alive = stateOf(first.pid) !== undefined
-      const crashed = existsSync(this.#files.crashed) || over()
-      if (!crashed && !alive) throw endedByItself(first)
-      return crashed
-    })
-    if (!existsSync(this.#files.crashed)) throw new Error('the run ended without this activity')
-    await this.#wait('the worker to be gone', () => (this.#frozen ? stateOf(first.pid) === 'T' : !stateOf(first.pid)))
-    await this.#startWorker('second')
+    await this.#waitForCrash(first, this.#plan, over)
+    const { secondKill } = this.#options
+    if (secondKill) {
+      const plan = { ...secondKill, marker: `${this.#files.crashed}-second` }
+      await this.#waitForCrash(await this.#startWorker('second', plan), plan, over)
+    }
+    await this.#startWorker(secondKill ? 'third' : 'second', this.#plan)
     if (!this.#frozen) return
     const again = () => this.#options.when !== 'freeze-late' && existsSync(this.#files.again)
     await this.#wait('the activity to begin again', async () => over() || again() || (await this.#options.thawWhen?.()))
@@ -149,13 +166,13 @@ class CrashRun {
     }
   }
 
-  async #startWorker(name: string): Promise<Daemon> {
+  async #startWorker(name: string, plan: CrashPlan): Promise<Daemon> {
     const { workerEntry, workerArgs = [], env } = this.#options
     const preload = fileURLToPath(new URL('./preload.ts', import.meta.url))
     const command = {
       program: process.execPath,
       args: ['--import', preload, workerEntry, ...workerArgs],
-      env: { ...env, [CRASH_ENV]: this.#mark },
+      env: { ...env, [CRASH_ENV]: encodePlan(plan) },
     }
     const daemon = await startDaemon(command, { logFile: join(this.#folder, `${name}.log`) })
     this.#workers.push({ name, daemon })
@@ -163,7 +180,7 @@ class CrashRun {
   }
 
   #wait<T>(what: string, check: () => T | undefined | false | Promise<T | undefined | false>): Promise<T> {
-    return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), what, signal: this.#options.signal })
+    return until(check, { timeoutMs: Math.max(1, this.#deadline - Date.now()), everyMs: 200, what, signal: this.#options.signal })
   }
 
   #record(file: string): Hit & { outcome?: 'resolved' | 'rejected' } {

@@ -1,6 +1,7 @@
 /** What can be crashed: a workflow on a state of its own, and what the world must look like afterwards. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { causesOf } from '../../../scripts/causes.ts'
+import type { SecondKill } from './harness.ts'
 import type { CrashTime } from './plan.ts'
 import type { Crashed, Lane, Start } from './stage.ts'
 
@@ -21,9 +22,9 @@ export interface Prepared {
 }
 
 /** One round: a fresh state, the run with its crash, the comparison. Gives what is wrong. */
-export async function play(scenario: Scenario, activity: string, when: CrashTime): Promise<string[]> {
+export async function play(scenario: Scenario, activity: string, when: CrashTime, secondKill?: SecondKill): Promise<string[]> {
   const { start, compare } = await scenario.prepare()
-  const crashed = await scenario.lane.crash({ activity, when, start })
+  const crashed = await scenario.lane.crash({ activity, when, secondKill, start })
   return problemsOf(crashed, await compare(crashed, when), scenario.mayFail)
 }
 

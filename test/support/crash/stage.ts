@@ -16,7 +16,7 @@ import { connectClient } from '../../../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../../../src/temporal/search-attributes.ts'
 import { openServices } from '../../../workers/services.ts'
 import { workflowCode } from '../workflows/bundle.ts'
-import { type CrashResult, runWithCrash } from './harness.ts'
+import { type CrashResult, runWithCrash, type SecondKill } from './harness.ts'
 import { attend } from './operator.ts'
 import type { CrashTime } from './plan.ts'
 import { markedProcesses } from './world/processes.ts'
@@ -52,6 +52,7 @@ export type Start = () => Promise<WorkflowHandle>
 export interface Round {
   activity: string
   when: CrashTime
+  secondKill?: SecondKill | undefined
   start: Start
 }
 
@@ -74,7 +75,8 @@ export async function openCrashStage(say: (line: string) => void = () => {}, sig
     // Not inside of the stack's folder: the path of a socket has 107 bytes.
     const scratch = await reachableFolder('hfc-')
     cleanup.add(() => rm(scratch, { recursive: true, force: true }))
-    const stack = await startStack(say, cleanup, signal)
+    // Each lane starts its own workers.
+    const stack = await startStack(say, cleanup, signal, { hasWorker: false })
     const bundle = join(stack.dir, 'workflows.js')
     say('bundling the workflows')
     await writeFile(bundle, await workflowCode())
@@ -129,12 +131,13 @@ async function openLane({ stack, scratch, bundle, cleanup, signal, name, change,
     workerArgs: ['worker', '--config', configFile, '--roles', ROLES],
     env: { ...env, HOLDFAST_WORKFLOW_BUNDLE: bundle, TMPDIR: tmp },
   }
-  const crash = async ({ activity, when, start }: Round): Promise<Crashed> => {
+  const crash = async ({ activity, when, secondKill, start }: Round): Promise<Crashed> => {
     const parked: string[] = []
     const ran = await runWithCrash({
       ...worker,
       activity,
       when,
+      secondKill,
       signal,
       timeoutMs: 420_000,
       startWorkflow: start,
@@ -176,7 +179,7 @@ async function openNamespace({ temporal }: Stack, namespace: string): Promise<Cl
 
 /** Locks end by themselves once their holder has let go: as long as a worker is there to run them. */
 async function awaitQuiet(client: Client): Promise<void> {
-  await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 30_000, everyMs: 300, what: 'all runs to end' }).catch(
+  await until(async () => (await openRuns(client)).length === 0, { timeoutMs: 60_000, everyMs: 300, what: 'all runs to end' }).catch(
     () => {},
   )
 }

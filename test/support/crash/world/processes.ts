@@ -4,7 +4,7 @@ import { until } from '../../../../src/process/wait.ts'
 import { CRASH_ENV } from '../plan.ts'
 
 /**
- * Lines for those that are still there after a moment; `mark` is the crash plan, which every child inherits. What works
+ * Lines for those that are still there after a moment; `mark` is part of the crash plan, which every child inherits. What works
  * in `except` is looked at by others.
  */
 export async function markedProcesses(mark: string, except: string): Promise<string[]> {
@@ -14,7 +14,7 @@ export async function markedProcesses(mark: string, except: string): Promise<str
       left = await marked(mark, except)
       return left.length === 0
     },
-    { timeoutMs: 3_000, what: 'the processes of the workers to end' },
+    { timeoutMs: 30_000, everyMs: 500, what: 'the processes of the workers to end' },
   ).catch(() => {})
   return left
 }
@@ -24,7 +24,7 @@ async function marked(mark: string, except: string): Promise<string[]> {
   const found = await Promise.all(
     pids.map(async (pid) => {
       const environment = await readFile(`/proc/${pid}/environ`, 'utf8').catch(() => '')
-      if (!environment.split('\0').includes(`${CRASH_ENV}=${mark}`)) return []
+      if (!environment.split('\0').some((entry) => entry.startsWith(`${CRASH_ENV}=`) && entry.includes(mark))) return []
       const cwd = await readlink(`/proc/${pid}/cwd`).catch(() => '')
       if (cwd.startsWith(`${except}/`)) return []
       const command = (await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')).replaceAll('\0', ' ').trim()
