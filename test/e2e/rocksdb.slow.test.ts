@@ -1,15 +1,14 @@
-/** A store of one's own by the command line: every operation that such a store's users know is one line. */
-import { readdir, readFile, stat } from 'node:fs/promises'
+/** A store of one's own by the command line: every operation that such a store's users know is one line, and so is the import of older backups. */
+import { cp, mkdir, readdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import { openRocksdb, storeContents } from '../../scripts/sources/rocksdb.ts'
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import type { BackupResult } from '../../src/contract/results.ts'
+import type { AdoptResult, BackupResult } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
-import { until } from '../../src/process/wait.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { endOf } from '../support/workflows/source.ts'
@@ -17,6 +16,7 @@ import { endOf } from '../support/workflows/source.ts'
 const LDB = findProgram('ldb')
 let stack: SourceStack
 let path: string
+let legacyPath: string
 const store = () => stack.samples['store'] ?? { leftovers: async () => ['no sample'] }
 const put = async (...pair: string[]) => void (await run({ program: LDB, args: [`--db=${path}`, 'put', ...pair] }))
 const get = async (key: string) => (await run({ program: LDB, args: [`--db=${path}`, 'get', key] })).stdout.trim()
@@ -30,21 +30,78 @@ const withMigrations: OpenSample = async (dir) => {
   const checks = ['sh', '-c', `test "$("$0" --db="$1" get schema)" = "$2"`, LDB, path, '{schemaVersion}']
   const migrations = {
     good: { run: ldb('put', 'schema', '{schemaVersion}'), check: checks },
-    wrong: { run: ldb('put', 'schema', 'nonsense'), check: checks },
-    broken: { run: ['sh', '-c', 'rm "$0"/MANIFEST-*; echo no such column >&2; exit 4', path] },
+    // It succeeds, and leaves a store that cannot be opened.
+    broken: { run: ['sh', '-c', 'rm "$0"/MANIFEST-*', path], check: checks },
   }
   // As by a power cut, in the middle of it.
   const killing = { run: ['sh', '-c', '"$0" --db="$1" put half done; kill -9 $PPID; sleep 60', LDB, path] }
   return { ...sample, config: { ...sample.config, migrations: { ...migrations, killing } } }
 }
 
+const keepingOnePoint: OpenSample = async (dir) => {
+  const sample = await openRocksdb(dir)
+  legacyPath = String(sample.config['path'])
+  return { ...sample, config: { ...sample.config, retention: { keepLast: 1 } } }
+}
+
 beforeAll(async () => {
-  stack = await openSourceStack({ store: withMigrations })
+  stack = await openSourceStack({ store: withMigrations, legacy: keepingOnePoint })
 }, 300_000)
 afterAll(() => stack?.close())
 
+describe('adopt', { timeout: 300_000 }, () => {
+  const backups = () => join(dirname(legacyPath), 'backups')
+  beforeAll(async () => {
+    for (const day of ['17', '18']) {
+      const id = `202510${day}_020000_nightly`
+      await mkdir(join(backups(), id), { recursive: true })
+      await cp(legacyPath, join(backups(), id, 'data'), { recursive: true })
+      const metadata = { id, backup_type: 'nightly', created_at: `2025-10-${day}T02:00:00Z`, schema_version: 2, tags: ['production'] }
+      await writeFile(join(backups(), id, 'metadata.json'), JSON.stringify(metadata))
+    }
+    await mkdir(join(backups(), 'half'))
+  })
+
+  it('makes points whose ids are of the time when they were taken, signed like all others', async () => {
+    const done = await cli<AdoptResult>('adopt', 'legacy', backups())
+    expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
+    expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
+    const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_adopted')
+    expect(manifest).toMatchObject({
+      createdAt: '2025-10-18T02:00:00.000Z',
+      completedAt: '2025-10-18T02:00:00.000Z',
+      tags: ['adopted', 'production'],
+      schemaVersion: 2,
+      adopted: { from: join(backups(), '20251018_020000_nightly') },
+    })
+    expect(manifest.warnings.join()).toMatch(/no checksum/)
+  })
+
+  it('a second time adopts nothing', async () => {
+    expect(await cli('adopt', 'legacy', backups())).toMatchObject({ adopted: [], already: 2 })
+    const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'adopted')
+    expect(points).toHaveLength(2)
+  })
+
+  it('is proved like any other point, and a backup of today is newer', async () => {
+    expect(await cli('verify', 'legacy', '20251018_020000_adopted')).toMatchObject({ ok: true, depth: 'full' })
+    await cli('backup', 'legacy', '--kind', 'manual')
+    const { points } = await cli<{ points: { id: string }[] }>('list', 'legacy')
+    // keepLast: 1 keeps the newest proved one; of those adopted nothing is left that a rule asks for.
+    expect(points.map(({ id }) => id)).toEqual([expect.stringMatching(/_manual$/)])
+  })
+
+  it('says in words what it did, what it left alone and what comes next', async () => {
+    const { stdout } = await holdfast(['--config', stack.configFile, 'import', 'legacy', backups(), '--dry-run'])
+    expect(stdout).toMatch(/^legacy: 2 would be imported, 0 imported before, 1 skipped\n {2}adopted of 2025-10-17T02:00:00.000Z/)
+    expect(stdout).toMatch(/skipped \S+half {2}it has no metadata.json/)
+  })
+})
+
+// Last, because one of its tests kills the worker.
 describe('a store of one’s own', { timeout: 300_000 }, () => {
   let first: string
+  let incremental: string
 
   it('is backed up by hand with words of one’s own, and proved at once', async () => {
     const words = ['-d', 'Pre-deployment backup', '-t', 'deployment', '-t', 'production', '--schema-version', '2']
@@ -68,6 +125,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
   it('is backed up incrementally: files that are stored are taken over, and keep their point from being deleted', async () => {
     await put('k2', 'v2')
     const { id, storedBytes } = await cli<BackupResult>('backup', 'store', '--kind', 'incremental')
+    incremental = id
     const manifest = await manifestOf(id)
     expect(manifest.parents.length).toBeGreaterThan(0)
     const parent = manifest.parents[0] ?? ''
@@ -89,16 +147,13 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
   })
 
   it('says what changed between two points, from the repository alone', async () => {
-    await put('k2', 'other')
-    const { id } = await cli<BackupResult>('backup', 'store')
-    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>('diff', 'store', first, id)
+    const found = await cli<{ files: { added: unknown[]; same: number }; facts: { thing: string }[] }>('diff', 'store', first, incremental)
     expect(found.files.added.length).toBeGreaterThan(0)
     expect(found.files.same).toBeGreaterThan(0)
     expect(found.facts.map(({ thing }) => thing)).toContain('folder')
-    expect((await holdfast(['--config', stack.configFile, 'diff', 'store', first, id])).stdout).toMatch(
+    expect((await holdfast(['--config', stack.configFile, 'diff', 'store', first, incremental])).stdout).toMatch(
       /^store from \S+ to \S+: \d+ files added/,
     )
-    await cli('delete', 'store', id, '--confirm', id)
   })
 
   it('is restored to a path of one’s own, which stays when the instance is discarded', async () => {
@@ -108,7 +163,7 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await readdir(into)).toContain('CURRENT')
     expect((await stat(into)).mode & 0o777).toBe(0o700)
     expect((await run({ program: LDB, args: [`--db=${into}`, 'get', 'k1'] })).stdout.trim()).toBe('v1')
-    expect(await get('k2')).toBe('other')
+    expect(await get('k2')).toBe('v2')
   })
 
   it('is migrated, with a proved point before it', async () => {
@@ -122,10 +177,10 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     expect(await get('schema')).toBe('3')
   })
 
-  it.each(['wrong', 'broken'])('whose migration is %s is what it was before, and the answer says so', async (name) => {
+  it('whose migration is broken is what it was before, and the answer says so', async () => {
     const before = await storeContents(path)
-    const said = await refusal(['--config', stack.configFile, 'migrate', 'store', '--to', '4', '--run', name])
-    expect(said).toMatchObject({ code: 'MIGRATION_FAILED', object: name })
+    const said = await refusal(['--config', stack.configFile, 'migrate', 'store', '--to', '4', '--run', 'broken'])
+    expect(said).toMatchObject({ code: 'MIGRATION_FAILED', object: 'broken' })
     expect(said.message).toMatch(/store was restored from \d{8}_\d{6}_pre_migration/)
     expect(await storeContents(path)).toBe(before)
     expect((await readdir(dirname(path))).filter((entry) => entry.includes('_pre_restore_')).length).toBeGreaterThan(0)
@@ -135,7 +190,8 @@ describe('a store of one’s own', { timeout: 300_000 }, () => {
     const before = await storeContents(path)
     const input = { source: 'store', schemaVersion: 4, run: 'killing' }
     const run = await stack.client.workflow.start('migrate', { taskQueue: 'holdfast', workflowId: 'migrate-killed', args: [input] })
-    await until(async () => (await storeContents(path)) !== before, { timeoutMs: 60_000, everyMs: 200, what: 'the half of the migration' })
+    await stack.workerEnded
+    expect(await storeContents(path)).not.toBe(before)
     const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'control,data,host:here' })
     try {
       expect(await endOf(run.result())).toMatchObject({

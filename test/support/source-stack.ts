@@ -21,6 +21,8 @@ export interface SourceStack {
   samples: Record<string, SampleSource>
   run: Run
   workerPid: number
+  /** Resolves when the worker has exited. */
+  workerEnded: Promise<unknown>
   close(): Promise<void>
 }
 
@@ -31,8 +33,6 @@ export interface StackOptions {
   sets?: object
   /** More repositories, as in holdfast.yaml. */
   repositories?: object
-  /** The worker bundles its workflows itself, as it does wherever it is installed, which takes seconds; else it has those of the run. */
-  bundles?: boolean
   /** A command that starts the worker, such as `setpriv` with its options. */
   wrapper?: string[]
 }
@@ -66,11 +66,10 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
     const client = await connectClient({ address: temporal.address, namespace: 'default' })
     cleanup.add(() => client.connection.close())
     await registerSearchAttributes(client)
-    const own = options.bundles ? { HOLDFAST_WORKFLOW_BUNDLE: '' } : {}
-    const env = Object.assign(own, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
+    const env = Object.assign({}, ...Object.values(samples).map((sample) => sample.env)) as Record<string, string>
     const worker = await startWorkerProcess(dir, configFile, { roles: 'control,data,host:here', env, wrapper: options.wrapper })
     cleanup.add(() => worker.stop())
-    return { configFile, client, samples, run: runOn(client), workerPid: worker.pid, close: cleanup.end }
+    return { configFile, client, samples, run: runOn(client), workerPid: worker.pid, workerEnded: worker.exited, close: cleanup.end }
   } catch (error) {
     await cleanup.end()
     throw error
