@@ -42,11 +42,13 @@ describe('holdfast dev', { timeout: 400_000 }, () => {
         const uiUrl = `http://127.0.0.1:${uiPort}`
         expect(place).toEqual({ address: `127.0.0.1:${port}`, uiUrl, canAct: false, roles: 'control,data' })
         expect(await (await fetch(`${pageUrl}/healthz`)).json()).toEqual({ ok: true })
-        const { findings } = await answer<{ findings: { name: string; object: string; ok: boolean }[] }>(
-          ['doctor', '--only', 'temporal', '--config', config],
-          3,
-        )
-        expect(findings.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['schedules'])
+        const failing = async () => {
+          const args = ['doctor', '--only', 'temporal', '--config', config]
+          const { findings } = await answer<{ findings: { name: string; ok: boolean }[] }>(args, 3)
+          return findings.filter(({ ok }) => !ok).map(({ name }) => name)
+        }
+        // Temporal knows a worker only from its first poll, which may come after dev has said that it is ready.
+        await expect.poll(failing, { timeout: 60_000, interval: 1_000 }).toEqual(['schedules'])
         expect(await refusal(dev())).toMatchObject({ code: 'BUSY', exitCode: 5, object: `127.0.0.1:${port}` })
         // The worker takes runs up: this one ends in a refusal of its own.
         expect(await refusal(['list', 'nobody', '--config', config])).toMatchObject({ code: 'NOT_FOUND' })

@@ -2,6 +2,7 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import type { Configuration } from '../../scripts/quickstart/config-text.ts'
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
 import { postgresCommand, reachableFolder } from '../../scripts/toolbox/postgres.ts'
@@ -36,9 +37,16 @@ interface Finding {
 }
 const doctor = async (code: number, ...args: string[]) => (await ask<{ findings: Finding[] }>(code, 'doctor', ...args)).findings
 
+/** Moves every time of day twelve hours ahead, so that no scheduled backup or verification starts during the tests. */
+function postponeSchedules(config: Configuration): void {
+  const later = `${String((new Date().getUTCHours() + 12) % 24).padStart(2, '0')}:00`
+  for (const { schedules } of Object.values(config.sources) as { schedules: Record<string, { calendar: string }> }[])
+    for (const schedule of Object.values(schedules)) schedule.calendar = schedule.calendar.replace(/\d\d:\d\d/, later)
+}
+
 beforeAll(async () => {
   cleanup = createCleanup()
-  stack = await startStack(() => {}, cleanup, new AbortController().signal)
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: postponeSchedules })
   out = await reachableFolder('holdfast-cli-')
   await stack.pair.primary.query(
     'create table writes (id bigint primary key, note text not null); insert into writes select n, n::text from generate_series(1, 1000) n',
@@ -116,7 +124,11 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
     expect([finding?.name, others]).toEqual(['slots', []])
     for (const statement of (finding?.next ?? '').replace('<what the disk can spare>', '1GB').split(';'))
       await stack.pair.primary.query(statement)
-    await until(async () => (await said('doctor', ...local)).code === 0, { timeoutMs: 120_000, what: 'doctor to be content' })
+    await until(async () => (await said('doctor', ...local)).code === 0, {
+      timeoutMs: 120_000,
+      everyMs: 1_000,
+      what: 'doctor to be content',
+    })
   })
 })
 
@@ -132,6 +144,9 @@ describe('taking and proving', { timeout: 300_000 }, () => {
   })
 
   it('the same workflow starts from the temporal command line, and follow sees it to its end', async () => {
+    // A row that violates its foreign key, for the restore with a refused object.
+    await stack.pair.primary.query(`create table orphans (id bigint references writes);
+      set local session_replication_role = replica; insert into orphans values (-1)`)
     const { address } = stack.temporal
     const args = [
       'workflow',
@@ -151,6 +166,7 @@ describe('taking and proving', { timeout: 300_000 }, () => {
     const result = await ask<{ id: string; outcome: string }>(0, 'follow', 'by-temporal')
     expect(result.outcome).toBe('success')
     taken.push(result.id)
+    await stack.pair.primary.query('drop table orphans')
   })
 
   it('list and show have both points, with everything known of them', async () => {
@@ -204,12 +220,13 @@ describe('a run under way', { timeout: 300_000 }, () => {
 
 describe('in a terminal', { timeout: 300_000 }, () => {
   it('one line is replaced with what the activities report, finished steps stay above it, and the point is last', async () => {
-    const child = inTerminal(on('backup', LOGICAL))
-    await withClient(stack.pair.primary.connection(), {}, async (client) => {
+    const child = await withClient(stack.pair.primary.connection(), {}, async (client) => {
       await client.query('begin; lock table writes in access exclusive mode')
+      const started = inTerminal(on('backup', LOGICAL))
       // The phase that a driver tells in its heartbeat, behind the step that runs.
-      await until(() => /<replaced>capture: \w+: \w/.test(child.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
+      await until(() => /<replaced>capture: \w+: \w/.test(started.text()), { timeoutMs: 120_000, what: 'a live line with a heartbeat' })
       await client.query('rollback')
+      return started
     })
     expect(await child.ended).toBe(0)
     // Between the last step and the point another line may have been shown, or none.
@@ -246,22 +263,21 @@ describe('points', { timeout: 300_000 }, () => {
     expect(report?.keep.map(({ id }) => id).sort()).toEqual(taken)
   })
 
+  it('a restore with a refused object names it and exits with 3; the instance answers until it is discarded', async () => {
+    const restored = await ask<{ instance: string; connection: string; warnings: string[] }>(3, 'restore', LOGICAL, second())
+    expect(restored.warnings.join()).toContain('orphans_id_fkey')
+    const { rows } = await withClient(restored.connection, {}, (client) =>
+      client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
+    )
+    expect(rows).toEqual([{ id: -1, writes: 1000 }])
+    await ask(0, 'discard', LOGICAL, restored.instance)
+    await expect(withClient(restored.connection, {}, async () => {})).rejects.toThrow()
+  })
+
   it('released, it is deleted', async () => {
     await ask(0, 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
     await ask(0, 'delete', LOGICAL, second(), '--confirm', second())
     expect((await ask<{ points: { id: string }[] }>(0, 'list', LOGICAL)).points.map(({ id }) => id)).toEqual([first()])
-  })
-
-  it('one is restored beside the live database, can be asked, and is discarded', async () => {
-    const restored = await ask<{ id: string; instance: string; connection: string }>(0, 'restore', LOGICAL, first())
-    const rows = await withClient(
-      restored.connection,
-      {},
-      async (client) => (await client.query('select count(*)::int as rows from writes')).rows,
-    )
-    expect(rows).toEqual([{ rows: 1000 }])
-    await ask(0, 'discard', LOGICAL, restored.instance)
-    await expect(withClient(restored.connection, {}, async () => {})).rejects.toThrow()
   })
 
   it('one table comes back under a new name by one command, which leaves no instance', async () => {
@@ -270,21 +286,6 @@ describe('points', { timeout: 300_000 }, () => {
     await stack.pair.primary.query('drop table writes_before')
     expect(await refused('copy-back', LOGICAL, instance, '--table', 'writes')).toMatchObject({ code: 'NOT_FOUND' })
     expect(await refused('restore', LOGICAL, '--table', 'writes', '--in-place')).toMatchObject({ code: 'INPUT_INVALID' })
-  })
-
-  it('a restore with a refused object names it and exits with 3, and the instance stays and answers', async () => {
-    await stack.pair.primary.query(`create table orphans (id bigint references writes);
-      set local session_replication_role = replica; insert into orphans values (-1)`)
-    const { id } = await ask<{ id: string }>(0, 'backup', LOGICAL)
-    await stack.pair.primary.query('drop table orphans')
-    const restored = await ask<{ instance: string; connection: string; warnings: string[] }>(3, 'restore', LOGICAL, id)
-    expect(restored.warnings.join()).toContain('orphans_id_fkey')
-    const { rows } = await withClient(restored.connection, {}, (client) =>
-      client.query('select id::int, (select count(*)::int from writes) as writes from orphans'),
-    )
-    expect(rows).toEqual([{ id: -1, writes: 1000 }])
-    await ask(0, 'discard', LOGICAL, restored.instance)
-    await ask(0, 'delete', LOGICAL, id, '--confirm', id)
   })
 
   it('over the live database it needs the fingerprint', async () => {
@@ -330,7 +331,8 @@ describe('a physical point', { timeout: 400_000 }, () => {
     const standing = async () => (await said('status')).stdout.match(/^shop: would lose .*/m)?.[0]
     expect(await standing()).toBe('shop: would lose at most unknown (objective: 15 min), a restore takes unknown (objective: 1 h)')
     await ask(0, 'verify', PHYSICAL, taken.at(-1) ?? '')
-    expect(await standing()).toMatch(/^shop: would lose at most [1-9].* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)
+    // The loss is 0 s if archive_timeout has just ended a segment.
+    expect(await standing()).toMatch(/^shop: would lose at most \d.* \(objective: 15 min\), a restore takes [1-9].* \(objective: 1 h\)$/)
   })
 
   it('gives one dropped table back as it was at a time', async () => {
@@ -411,7 +413,11 @@ describe('without Temporal', { timeout: 400_000 }, () => {
         const { stdout } = await run({ program: 'bash', args: ['-c', query], cwd: '/' }, { accept: [0, 1, 2] })
         return stdout.trim()
       }
-      await until(async () => (await asked()).endsWith('|f'), { timeoutMs: 120_000, what: 'the restored cluster to take writes' })
+      await until(async () => (await asked()).endsWith('|f'), {
+        timeoutMs: 120_000,
+        everyMs: 500,
+        what: 'the restored cluster to take writes',
+      })
       expect(await asked()).toBe('1000|f')
     } finally {
       await run(postgresCommand('pg_ctl', ['-D', join(into, 'data'), '-m', 'immediate', '-w', 'stop']), { accept: [0, 1] })

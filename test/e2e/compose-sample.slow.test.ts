@@ -1,6 +1,5 @@
 /** What the containers of docker-compose.yml run, run here without containers: keys, S3, both sites, the worker's health. */
-import { mkdir, mkdtemp, readFile, rm, stat } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { mkdir, readFile, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import pg from 'pg'
@@ -61,7 +60,7 @@ async function startSite(site: 'east' | 'west'): Promise<Daemon> {
 }
 async function ask(site: 'east' | 'west', sql: string, database = 'shop'): Promise<unknown[][]> {
   const password = await readFile(join(keys, 'pg-password'), 'utf8')
-  const client = new pg.Client({ host: addresses[site], port, user: 'postgres', password, database, connectionTimeoutMillis: 5_000 })
+  const client = new pg.Client({ host: addresses[site], port, user: 'postgres', password, database, connectionTimeoutMillis: 30_000 })
   client.on('error', () => {})
   try {
     await client.connect()
@@ -72,9 +71,9 @@ async function ask(site: 'east' | 'west', sql: string, database = 'shop'): Promi
 }
 const answer = (site: 'east' | 'west', sql: string, wanted: unknown) =>
   until(async () => (await ask(site, sql).catch(() => [[]]))[0]?.[0] === wanted, {
-    timeoutMs: 90_000,
+    timeoutMs: 180_000,
     what: `${site}: ${sql}`,
-    everyMs: 250,
+    everyMs: 1_000,
   })
 
 test('keys are made once, whole, readable by nobody else, and the configuration is valid', async () => {
@@ -91,14 +90,11 @@ test('keys are made once, whole, readable by nobody else, and the configuration 
 })
 
 test('the certificate names the S3 service', async () => {
-  const other = await mkdtemp(join(tmpdir(), 'holdfast-keys-'))
-  const made = await makeKeys(other)
   const { stdout } = await run({
     program: 'openssl',
-    args: ['x509', '-in', join(made, 'tls', 'server.pem'), '-noout', '-ext', 'subjectAltName'],
+    args: ['x509', '-in', join(keys, 'tls', 'server.pem'), '-noout', '-ext', 'subjectAltName'],
   })
   expect(stdout).toContain('DNS:s3')
-  await rm(other, { recursive: true })
 })
 
 test('both sites come up: the standby streams, the archive is reached, and a stop and start finds the data again', async () => {

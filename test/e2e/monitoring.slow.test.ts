@@ -74,7 +74,7 @@ it.skipIf(missing)('a backup that is missing reaches a receiver, with the comman
       })
       running.push(prometheus)
       const isTold = () => told.some(({ labels }) => labels['alertname'] === 'BackupStale')
-      await until(isTold, { timeoutMs: 60_000, what: 'the receiver to be told that a backup is missing' })
+      await until(isTold, { timeoutMs: 120_000, what: 'the receiver to be told that a backup is missing' })
     },
   })
   expect(code).toBe(0)

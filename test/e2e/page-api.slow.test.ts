@@ -16,7 +16,6 @@ let close: PageStack['close']
 
 beforeAll(async () => {
   ;({ stack, page, tokens, close } = await openPageStack())
-  await stack.run('backup', { source: 'shop' })
   await stack.run('backup', { source: 'shop', verify: 'full' })
 })
 afterAll(() => close?.())
@@ -43,45 +42,6 @@ it('every view can be used on a phone, by keyboard and with a screen reader, in 
     await op.goto(path)
     await expectAccessible(op)
   }
-})
-
-describe('by the API', () => {
-  it('a request that is sent twice with one key is one backup, by the name of its token', async () => {
-    type Started = { run: string; status: string }
-    const send = (body: object) => api<Started & { code: string }>('/api/v1/admin/restore', { key: 'monday', body })
-    const wanted = { source: 'shop', recoveryPoint: 'latest' }
-    const [first, second] = await Promise.all([send(wanted), send(wanted)])
-    expect([first.status, second.said.run]).toEqual([202, first.said.run])
-    expect(await send({ ...wanted, recoveryPoint: 'another' })).toMatchObject({ status: 400, said: { code: 'INPUT_INVALID' } })
-    const result = (await stack.client.workflow.getHandle(first.said.run).result()) as WorkflowResult<'restore'>
-    expect((await api<{ input: object }>(first.said.status)).said.input).toMatchObject({ requestedBy: 'op' })
-    // After its end, too.
-    expect((await send(wanted)).said.run).toBe(first.said.run)
-    await stack.run('discardInstance', { source: 'shop', instance: result.instance })
-  })
-
-  it('recovery points come in pages, and each can be looked at', async () => {
-    type Listed = { backups: PointSummary[]; total: number; after?: string }
-    const list = async (more: string) => (await api<Listed>(`/api/v1/admin/backups?source=shop&${more}`)).said
-    const all = await list('')
-    expect(all.total).toBeGreaterThan(1)
-    const first = await list('limit=1')
-    const second = await list(`limit=1&after=${encodeURIComponent(first.after ?? '')}`)
-    expect([...first.backups, ...second.backups]).toEqual(all.backups.slice(0, 2))
-    expect(await api(`/api/v1/admin/backups/shop/${all.backups[0]?.id}`)).toMatchObject({
-      status: 200,
-      said: { manifest: { id: all.backups[0]?.id } },
-    })
-    expect(await api('/api/v1/admin/backup/status?source=shop')).toMatchObject({ said: { sources: [{ source: 'shop' }] } })
-  })
-
-  it('a run is followed to its end', async () => {
-    const { said } = await api<{ events: string }>('/api/v1/admin/verify-restore', { body: { source: 'shop' } })
-    const answer = await fetch(`${page.url}${said.events}`, { headers: { authorization: `Bearer ${tokens.op}` } })
-    const text = await answer.text()
-    expect(text).toMatch(/^event: progress\n/)
-    expect(text).toMatch(/event: end\ndata: .*"ok":true.*\n\n$/)
-  })
 })
 
 describe('an agent', () => {
@@ -132,5 +92,45 @@ describe('an agent', () => {
     const { structuredContent } = await call(agent, 'recovery.plan', { moment: new Date().toISOString() })
     expect(structuredContent).toMatchObject({ verified: true, lost_seconds: expect.any(Number) })
     await agent.close()
+  })
+})
+
+// After the agent, whose backup is the second recovery point.
+describe('by the API', () => {
+  it('a request that is sent twice with one key is one backup, by the name of its token', async () => {
+    type Started = { run: string; status: string }
+    const send = (body: object) => api<Started & { code: string }>('/api/v1/admin/restore', { key: 'monday', body })
+    const wanted = { source: 'shop', recoveryPoint: 'latest' }
+    const [first, second] = await Promise.all([send(wanted), send(wanted)])
+    expect([first.status, second.said.run]).toEqual([202, first.said.run])
+    expect(await send({ ...wanted, recoveryPoint: 'another' })).toMatchObject({ status: 400, said: { code: 'INPUT_INVALID' } })
+    const result = (await stack.client.workflow.getHandle(first.said.run).result()) as WorkflowResult<'restore'>
+    expect((await api<{ input: object }>(first.said.status)).said.input).toMatchObject({ requestedBy: 'op' })
+    // After its end, too.
+    expect((await send(wanted)).said.run).toBe(first.said.run)
+    await stack.run('discardInstance', { source: 'shop', instance: result.instance })
+  })
+
+  it('recovery points come in pages, and each can be looked at', async () => {
+    type Listed = { backups: PointSummary[]; total: number; after?: string }
+    const list = async (more: string) => (await api<Listed>(`/api/v1/admin/backups?source=shop&${more}`)).said
+    const all = await list('')
+    expect(all.total).toBeGreaterThan(1)
+    const first = await list('limit=1')
+    const second = await list(`limit=1&after=${encodeURIComponent(first.after ?? '')}`)
+    expect([...first.backups, ...second.backups]).toEqual(all.backups.slice(0, 2))
+    expect(await api(`/api/v1/admin/backups/shop/${all.backups[0]?.id}`)).toMatchObject({
+      status: 200,
+      said: { manifest: { id: all.backups[0]?.id } },
+    })
+    expect(await api('/api/v1/admin/backup/status?source=shop')).toMatchObject({ said: { sources: [{ source: 'shop' }] } })
+  })
+
+  it('a run is followed to its end', async () => {
+    const { said } = await api<{ events: string }>('/api/v1/admin/verify-restore', { body: { source: 'shop' } })
+    const answer = await fetch(`${page.url}${said.events}`, { headers: { authorization: `Bearer ${tokens.op}` } })
+    const text = await answer.text()
+    expect(text).toMatch(/^event: progress\n/)
+    expect(text).toMatch(/event: end\ndata: .*"ok":true.*\n\n$/)
   })
 })

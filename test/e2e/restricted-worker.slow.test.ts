@@ -81,21 +81,24 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
     expect(await cli('backup', 'remote')).toMatchObject({ code: 0 })
     await s3.stop()
     s3 = await startS3({ ...s3Options, isReadOnly: true })
+    expect(await cli('verify', 'remote')).toMatchObject(notRecorded(/denied/))
     await expectRecoveryWithoutWrites('remote', /denied/i, 4)
   })
 
-  /** Verification and restore succeed with a warning that matches `cause`. Without --no-safety-backup, a restore in place exits with `exitCode`. */
-  async function expectRecoveryWithoutWrites(source: string, cause: RegExp, exitCode: number): Promise<void> {
+  /** Matches a command that succeeded, but could not record its verification because of `cause`. */
+  function notRecorded(cause: RegExp) {
     const warning = new RegExp(`no record of the verification of \\S+ was written: .*(${cause.source})`, 'i')
-    const notRecorded = { code: 3, output: expect.stringMatching(warning) }
-    expect(await cli('verify', source)).toMatchObject(notRecorded)
+    return { code: 3, output: expect.stringMatching(warning) }
+  }
 
+  /** A restore in place verifies and succeeds with a warning that matches `cause`. Without --no-safety-backup, it exits with `exitCode`. */
+  async function expectRecoveryWithoutWrites(source: string, cause: RegExp, exitCode: number): Promise<void> {
     await query('update public.orders set n = 8')
     const confirm = /--confirm '?([^\s']+)/.exec((await cli('restore', source, '--in-place')).output)?.[1] ?? ''
     const inPlace = ['restore', source, '--in-place', '--confirm', confirm]
     expect(await cli(...inPlace)).toMatchObject({ code: exitCode, output: expect.stringContaining('--no-safety-backup') })
     expect(await query('table public.orders')).toEqual([{ n: 8 }])
-    expect(await cli(...inPlace, '--no-safety-backup')).toMatchObject(notRecorded)
+    expect(await cli(...inPlace, '--no-safety-backup')).toMatchObject(notRecorded(cause))
     expect(await query('table public.orders')).toEqual([{ n: 7 }])
   }
 })

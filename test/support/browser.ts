@@ -20,15 +20,15 @@ export async function signIn(browser: Browser, url: string, token: string): Prom
 
 const AXE = createRequire(import.meta.url).resolve('axe-core')
 
-const VIOLATIONS = `axe.run().then(({ violations }) => violations.map(({ id, nodes }) => id + ': ' + nodes.map(({ html }) => html).join(' ')))`
+const VIOLATIONS = `axe.run({ resultTypes: ['violations'] }).then(({ violations }) => violations.map(({ id, nodes }) => id + ': ' + nodes.map(({ html }) => html).join(' ')))`
 
 /** What stands in the way of somebody with a screen reader, in light and in dark, on a phone. */
 export async function expectAccessible(page: Page): Promise<void> {
   await page.setViewportSize({ width: 390, height: 844 })
+  // The page's own policy lets no script in that is not its own; this one comes by the debugger.
+  await page.evaluate(`${await readFile(AXE, 'utf8')};0`)
   for (const colorScheme of ['light', 'dark'] as const) {
     await page.emulateMedia({ colorScheme })
-    // The page's own policy lets no script in that is not its own; this one comes by the debugger.
-    await page.evaluate(`${await readFile(AXE, 'utf8')};0`)
     const found = await page.evaluate(VIOLATIONS)
     expect(found, `${page.url()}, ${colorScheme}`).toEqual([])
     expect(await page.evaluate('Math.max(0, document.documentElement.scrollWidth - innerWidth)'), `${page.url()} scrolls sideways`).toBe(0)
