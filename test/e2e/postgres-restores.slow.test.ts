@@ -54,7 +54,7 @@ afterAll(() => stack?.close())
 describe('an event store', { timeout: 300_000 }, () => {
   beforeAll(async () => {
     sample = stack.samples['events'] as SampleSource
-    id = (await stack.run('backup', { source: 'events', prove: 'full' })).id
+    id = (await stack.run('backup', { source: 'events', verify: 'full' })).id
     await sample.change()
   })
 

@@ -63,7 +63,7 @@ describe('adopt', { timeout: 300_000 }, () => {
   })
 
   it('makes points whose ids are of the time when they were taken, signed like all others', async () => {
-    const done = await cli<AdoptResult>('adopt', 'legacy', backups())
+    const done = await cli<AdoptResult>('import', 'legacy', backups())
     expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
     expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
     const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_adopted')
@@ -78,7 +78,7 @@ describe('adopt', { timeout: 300_000 }, () => {
   })
 
   it('a second time adopts nothing', async () => {
-    expect(await cli('adopt', 'legacy', backups())).toMatchObject({ adopted: [], already: 2 })
+    expect(await cli('import', 'legacy', backups())).toMatchObject({ adopted: [], already: 2 })
     const { points } = await cli<{ points: unknown[] }>('list', 'legacy', '--tag', 'adopted')
     expect(points).toHaveLength(2)
   })
