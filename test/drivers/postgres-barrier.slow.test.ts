@@ -5,7 +5,7 @@ import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { markBehindBarrier } from '../../src/drivers/postgres-physical/barrier.ts'
 import { closeLogicalCases, cluster, openLogicalCases, programsWith, root } from '../support/logical-cases.ts'
 
-beforeAll(openLogicalCases)
+beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
 
 it('gives way to a TRUNCATE that queues between its reader and its pg_dump, and tries again', async () => {
@@ -13,7 +13,7 @@ it('gives way to a TRUNCATE that queues between its reader and its pg_dump, and 
   const psql = `${POSTGRES_BIN}/psql -XAtc`
   const binDir = await programsWith(`if mkdir ${join(root, 'once')} 2>/dev/null; then
     ${psql} 'truncate stage' >/dev/null 2>&1 &
-    until ${psql} 'select 1 from pg_locks where not granted' | grep -q 1; do :; done
+    until ${psql} 'select 1 from pg_locks where not granted' | grep -q 1; do sleep 0.1; done
   fi`)
   const options = { name: 'mark', binDir, signal: new AbortController().signal, onProgress: () => {} }
   expect(await markBehindBarrier(cluster.connection(), options)).toMatchObject({ content: { tables: { 'public.stage': { rows: 0 } } } })

@@ -9,7 +9,7 @@ import { connect } from '../support/session.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { fillShop } from '../support/shop.ts'
+import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 let cluster: Cluster
 let repository: Repository
@@ -21,18 +21,25 @@ const source = (signal?: AbortSignal) =>
 const databases = async () => (await cluster.query('select datname from pg_database order by 1')).map(({ datname }) => String(datname))
 const count = async (database = 'shop') => Number((await cluster.query('select count(*)::int as n from sales.orders', database))[0]?.['n'])
 
-beforeAll(async () => {
-  cluster = await createCluster({ settings: { wal_level: 'logical' } })
-  repository = await openRepository()
-})
-beforeEach(async () => {
+async function createShop(): Promise<void> {
   for (const name of await databases()) if (/shop/.test(name)) await cluster.query(`drop database "${name}" with (force)`)
-  await cluster.query('create database shop')
-  await fillShop(cluster, 'shop')
+  await cluster.query('create database shop strategy file_copy')
+  await fillShop(cluster, 'shop', FEW_ORDERS)
+}
+
+/** The shop as it is some time after the backup. */
+async function createDamagedShop(): Promise<void> {
+  await createShop()
+  await cluster.query('delete from sales.lines; delete from sales.orders where id > 10; drop table empty', 'shop')
+}
+
+beforeAll(async () => {
+  cluster = await createCluster({ settings: { wal_level: 'logical', autovacuum: 'off' } })
+  repository = await openRepository()
+  await createShop()
   const driver = createPostgresLogical(config, cluster.connection('shop'))
   live = driver.live as LiveRestore
   manifest = await takePoint(driver, repository, nextRequest())
-  await cluster.query('delete from sales.lines; delete from sales.orders where id > 100; drop table empty', 'shop')
 })
 afterAll(async () => {
   await cluster?.destroy()
@@ -41,7 +48,7 @@ afterAll(async () => {
 
 const KEPT = expect.stringMatching(/^the old database is kept with all writes since .* drop database "shop_pre_restore_[\d_]+"$/)
 
-describe('a restore over a live database', () => {
+describe('the check before a restore over a live database', () => {
   it('is refused without its fingerprint, and the answer shows the command that is right', async () => {
     const fingerprint = await live.fingerprint()
     expect(fingerprint).toMatch(/^\d+\/shop\/\d+$/)
@@ -84,6 +91,10 @@ describe('a restore over a live database', () => {
     Object.assign(some.consistency, { selection: { tables: ['sales.orders'] } })
     await expect(live.check(some, await live.fingerprint())).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
+})
+
+describe('a restore over a live database', () => {
+  beforeEach(createDamagedShop)
 
   it('is made aside while the live one goes on, then takes its place with its rights and settings', async () => {
     const confirm = await live.fingerprint()
@@ -94,11 +105,12 @@ describe('a restore over a live database', () => {
     const role = await cluster.query(`select rolpassword, rolcreatedb from pg_authid where rolname = 'clerk'`)
     const { database, bytes } = await live.restoreAside(contextFor(), manifest, source())
     expect(bytes).toBeGreaterThan(0)
-    expect([await count(), await count(database)]).toEqual([100, 5000])
+    expect([await count(), await count(database)]).toEqual([10, FEW_ORDERS])
 
-    const { keptAs } = await live.swap(manifest, confirm)
+    const { keptAs, warnings } = await live.swap(manifest, confirm)
+    expect(warnings).toBeUndefined()
     expect(keptAs).toMatch(/^shop_pre_restore_\d{8}_\d{6}$/)
-    expect(await count()).toBe(5000)
+    expect(await count()).toBe(FEW_ORDERS)
     expect(await databases()).toEqual(['postgres', 'shop', keptAs, 'template0', 'template1'])
     expect(
       await cluster.query(`select datacl::text, pg_get_userbyid(datdba) as owner, shobj_description(oid, 'pg_database') as about,
@@ -107,11 +119,11 @@ describe('a restore over a live database', () => {
     expect(await cluster.query(`select rolpassword, rolcreatedb from pg_authid where rolname = 'clerk'`)).toEqual(role)
     await expect(count(keptAs)).rejects.toThrow('not currently accepting connections')
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
-    expect(await count(keptAs)).toBe(100)
+    expect(await count(keptAs)).toBe(10)
 
     expect(await live.swap(manifest, confirm)).toEqual({ database: 'shop', keptAs, notes: [KEPT] })
     await live.removeAside(manifest)
-    expect(await count()).toBe(5000)
+    expect(await count()).toBe(FEW_ORDERS)
   })
 
   it('swaps under clients that come back at once, each time they are ended', async () => {
@@ -131,19 +143,11 @@ describe('a restore over a live database', () => {
     stop = true
     await Promise.all(clients)
     await expect(idle.query('commit')).rejects.toThrow()
-    expect(await count()).toBe(5000)
+    expect(await count()).toBe(FEW_ORDERS)
   })
 
-  it('names the logical slots that go with it before and after, and leaves none that keeps WAL for nobody', async () => {
+  it('names the logical slots and subscriptions that it ends, before and after, and leaves no slot that keeps WAL for nobody', async () => {
     await cluster.query("select pg_create_logical_replication_slot('cdc', 'test_decoding')", 'shop')
-    const confirm = await live.fingerprint()
-    await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
-    await live.restoreAside(contextFor(), manifest, source())
-    expect((await live.swap(manifest, confirm)).notes).toEqual([KEPT, expect.stringContaining('cdc')])
-    expect(await cluster.query('select slot_name from pg_replication_slots')).toEqual([])
-  })
-
-  it('says which subscriptions it has stopped, and how they go on', async () => {
     const follow = "create subscription follows connection 'host=/nowhere' publication p with (connect = false, slot_name = 's')"
     await cluster.query(follow, 'shop')
     const driver = createPostgresLogical(config, cluster.connection('shop'))
@@ -151,14 +155,17 @@ describe('a restore over a live database', () => {
     await cluster.query('alter subscription follows enable', 'shop')
     await cluster.query(follow.replace('follows', 'newer'), 'shop')
     await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('subscriptions follows, newer') })
+    await expect(live.check(point, '')).rejects.toMatchObject({ next: expect.stringContaining('logical slots cdc') })
     const confirm = await live.fingerprint()
     await live.restoreAside(contextFor(), point, source())
     const { keptAs = '', notes } = await live.swap(point, confirm)
     expect(notes).toEqual([
       KEPT,
+      expect.stringContaining('cdc'),
       expect.stringContaining('alter subscription follows enable'),
       expect.stringMatching(/newer .* not in the backup/),
     ])
+    expect(await cluster.query('select slot_name from pg_replication_slots')).toEqual([])
     await cluster.query(`alter database "${keptAs}" allow_connections true`)
     await cluster.query('alter subscription newer set (slot_name = none); drop subscription newer', keptAs)
     for (const database of [keptAs, 'shop'])
@@ -170,20 +177,11 @@ describe('a restore over a live database', () => {
         await cluster.query(change, database)
   })
 
-  it('names the materialized views that could not be filled', async () => {
+  it('gives functions the search path of the database, keeps every search path, and names only views that cannot be filled', async () => {
     await cluster.query(
-      'create table divisors as select 1 as n; create materialized view shares as select 1 / n as share from divisors',
+      'create table divisors as select 1 as n; create materialized view shares as select 1 / n as share from divisors; update divisors set n = 0',
       'shop',
     )
-    await cluster.query('update divisors set n = 0', 'shop')
-    const point = await takePoint(createPostgresLogical(config, cluster.connection('shop')), repository, nextRequest())
-    const confirm = await live.fingerprint()
-    await live.restoreAside(contextFor(), point, source())
-    expect((await live.swap(point, confirm)).warnings).toEqual([expect.stringContaining('public.shares is empty')])
-    await cluster.query('drop table divisors cascade', 'shop')
-  })
-
-  it('gives functions the search path of the database, and keeps every search path as it was', async () => {
     await cluster.query(
       `create schema "A, ""b"; alter database shop set search_path = '$user', "A, ""b", public; set search_path = "A, ""b";
        alter role clerk in database shop set search_path = '';
@@ -199,7 +197,7 @@ describe('a restore over a live database', () => {
     const before = await settings()
     const point = await takePoint(createPostgresLogical(config, cluster.connection('shop')), repository, nextRequest())
     await live.restoreAside(contextFor(), point, source())
-    expect((await live.swap(point, await live.fingerprint())).warnings).toBeUndefined()
+    expect((await live.swap(point, await live.fingerprint())).warnings).toEqual([expect.stringContaining('public.shares is empty')])
     expect(await cluster.query('select * from public.k, public.v', 'shop')).toEqual([{ n: 1, by_path: 1 }])
     const sorted = (rows: Record<string, unknown>[]) => rows.map((row) => [row['setrole'], (row['setconfig'] as string[]).toSorted()])
     expect(sorted(await settings())).toEqual(sorted(before))
@@ -216,7 +214,7 @@ describe('a restore over a live database', () => {
     await live.removeAside(manifest)
     const again = await live.restoreAside(contextFor(), manifest, source())
     await live.swap(manifest, confirm, again.oid)
-    expect(await count()).toBe(5000)
+    expect(await count()).toBe(FEW_ORDERS)
   })
 
   it('with a prepared transaction in the way is refused before anything changes', async () => {
@@ -226,7 +224,7 @@ describe('a restore over a live database', () => {
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('pending'),
     })
-    expect(await count()).toBe(100)
+    expect(await count()).toBe(10)
     await cluster.query(`rollback prepared 'pending'`, 'shop')
     await live.removeAside(manifest)
     await live.removeAside(manifest)
@@ -240,7 +238,7 @@ describe('a restore over a live database', () => {
     expect((await readdir(tmpdir())).filter((name) => name.includes(manifest.id))).toEqual([])
     await live.restoreAside(contextFor(), manifest, source())
     await live.restoreAside(contextFor(), manifest, source())
-    expect(await count((await databases()).find((name) => name.includes('_restore_')))).toBe(5000)
+    expect(await count((await databases()).find((name) => name.includes('_restore_')))).toBe(FEW_ORDERS)
   })
 
   it('of what is not equal to its manifest never takes the place', async () => {
@@ -252,6 +250,6 @@ describe('a restore over a live database', () => {
     })
     expect(await databases()).toEqual(['postgres', 'shop', 'template0', 'template1'])
     await expect(live.swap(manifest, await live.fingerprint())).rejects.toMatchObject({ code: 'NOT_FOUND' })
-    expect(await count()).toBe(100)
+    expect(await count()).toBe(10)
   })
 })

@@ -11,6 +11,7 @@ import { createSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
 import { adoptFrom, findIn } from '../support/adopt.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { fillShop } from '../support/shop.ts'
 
 let cluster: Cluster
@@ -19,7 +20,7 @@ let root: string
 let folder: string
 beforeAll(async () => {
   cluster = await createCluster({ dbname: 'shop' })
-  await fillShop(cluster, 'shop')
+  await fillShop(cluster, 'shop', 1000)
   await cluster.query('create database users')
   repository = await openRepository()
   root = await mkdtemp(join(tmpdir(), 'holdfast-adopt-'))
@@ -35,7 +36,12 @@ beforeEach(async () => {
   await mkdir(folder)
 })
 
-const config = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN })
+const config = logicalSource.parse({
+  driver: 'postgres-logical',
+  connection: '${env:UNUSED}',
+  repository: 'hot',
+  binDir: CACHED_INITDB_BIN,
+})
 const driver = () => createPostgresLogical(config, cluster.connection('shop'))
 const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
 
@@ -71,7 +77,7 @@ async function restored<T>(
 
 const WHAT_IS_IN_IT = `select (select count(*)::int from sales.orders) as orders, (select count(*)::int from sales.lines) as lines,
   (select count(*)::int from pg_largeobject_metadata) as objects, pg_get_userbyid(relowner) as owner from pg_class where relname = 'orders'`
-const ALL = [{ orders: 5000, lines: 8000, objects: 2, owner: 'clerk' }]
+const ALL = [{ orders: 1000, lines: 1600, objects: 2, owner: 'clerk' }]
 
 describe('a dump from before Holdfast', () => {
   it('of pg_dump -Fc becomes a point of the time in its name, restores, and its proof says that contents were not compared', async () => {
@@ -105,31 +111,25 @@ describe('a dump from before Holdfast', () => {
     })
   })
 
-  it('that an older pg_dump made of a newer server restores without the notes of that server', async () => {
-    await cluster.query('create table noted (n int); alter table noted alter n set (n_distinct = 1)', 'shop')
-    const file = await dump('backup_20250119_030000.dump', '-Fc')
-    await cluster.query('drop table noted', 'shop')
-    // Of the same length. The pg_dump of this machine may be one that leaves the note out.
-    await writeFile(file, (await readFile(file, 'latin1')).replace('n_distinct=1', 'pg_attver=33'), 'latin1')
-    const [manifest] = await adoptFrom(driver(), repository, [folder])
-    await restored(manifest as Manifest, async (ask) => {
-      const options = `select attoptions from pg_attribute where attrelid = 'public.noted'::regclass and attname = 'n'`
-      expect(JSON.stringify(await ask(options))).not.toMatch(/n_distinct|=33/)
-    })
-  })
-
-  it('of pg_dump -Fc --inserts has each row once, though some were refused at first', async () => {
+  it('of pg_dump -Fc --inserts has each row once, though some were refused at first, and lacks the notes of a newer server', async () => {
     await cluster.query(
       `create function most() returns int language sql as 'select 9';
        create function few(n int) returns bool language plpgsql as 'begin if n = 1 then return true; end if; return n < most(); end';
        create table counted (n int check (few(n))); insert into counted values (1), (2), (3);
-       create or replace function most() returns int language sql as 'select 3'`,
+       create or replace function most() returns int language sql as 'select 3';
+       create table noted (n int); alter table noted alter n set (n_distinct = 1)`,
       'shop',
     )
-    await dump('backup_20250119_040000.dump', '-Fc', '--inserts')
-    await cluster.query('drop table counted; drop function few, most', 'shop')
+    const file = await dump('backup_20250119_040000.dump', '-Fc', '--inserts', '--exclude-table-data=sales.*')
+    await cluster.query('drop table counted, noted; drop function few, most', 'shop')
+    // Of the same length. The pg_dump of this machine may be one that leaves the note out.
+    await writeFile(file, (await readFile(file, 'latin1')).replace('n_distinct=1', 'pg_attver=33'), 'latin1')
     const [manifest] = await adoptFrom(driver(), repository, [folder])
-    expect(await restored(manifest as Manifest, (ask) => ask('table public.counted order by n'))).toEqual([{ n: 1 }, { n: 2 }, { n: 3 }])
+    await restored(manifest as Manifest, async (ask) => {
+      expect(await ask('table public.counted order by n')).toEqual([{ n: 1 }, { n: 2 }, { n: 3 }])
+      const options = `select attoptions from pg_attribute where attrelid = 'public.noted'::regclass and attname = 'n'`
+      expect(JSON.stringify(await ask(options))).not.toMatch(/n_distinct|=33/)
+    })
   })
 
   it('takes the place of the live database like any other point', async () => {
@@ -141,7 +141,7 @@ describe('a dump from before Holdfast', () => {
     await live?.check(manifest, confirm)
     const made = await live?.restoreAside(contextFor(), manifest, source())
     await live?.swap(manifest, confirm, made?.oid)
-    expect(await cluster.query('select count(*)::int as lines from sales.lines', 'shop')).toEqual([{ lines: 8000 }])
+    expect(await cluster.query('select count(*)::int as lines from sales.lines', 'shop')).toEqual([{ lines: 1600 }])
   })
 
   it('that is damaged is called broken, and becomes no point', async () => {

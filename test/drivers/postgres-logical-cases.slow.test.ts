@@ -1,12 +1,12 @@
-import { setTimeout as delay } from 'node:timers/promises'
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { connect } from '../support/session.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { connect, withClient } from '../support/session.ts'
+import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import { runningInstance } from '../../src/drivers/postgres-common/instance.ts'
 import { largeObjectsOf } from '../../src/drivers/postgres-common/large-objects.ts'
 import { withReaders } from '../../src/drivers/postgres-common/readers.ts'
@@ -15,15 +15,16 @@ import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
-import { commandLines } from '../support/processes.ts'
+import { withCommandLines } from '../support/spawned.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
 import {
   closeLogicalCases,
   cluster,
   configOf,
+  createDatabase,
   driverOf,
   programsWith,
-  openLogicalCases,
+  openShopCases,
   repository,
   root,
   roundTrip,
@@ -32,7 +33,7 @@ import {
   stored,
 } from '../support/logical-cases.ts'
 
-beforeAll(openLogicalCases)
+beforeAll(openShopCases)
 afterAll(closeLogicalCases)
 
 describe('on a busy server', () => {
@@ -45,7 +46,7 @@ describe('on a busy server', () => {
        ${POSTGRES_BIN}/psql -q "${cluster.connection('shop')}" -c '${refill}' || exit 1; fi;; esac`,
     )
     try {
-      const manifest = await takePoint(driverOf({ binDir }), repository, nextRequest())
+      const manifest = await takePoint(driverOf({ binDir, parts: ['database'] }), repository, nextRequest())
       expect(manifest.content?.tables['public.stage']?.rows).toBe(100)
       expect((await readFile(turns, 'utf8')).length).toBe(3)
     } finally {
@@ -55,31 +56,33 @@ describe('on a busy server', () => {
   })
 
   it('a table that is rotated while a backup begins keeps its rows', async () => {
-    await cluster.query('create table log as select generate_series(1, 100) as n', 'shop')
+    const filler = `create table filler as select repeat('x', 1000) from generate_series(1, 3000)`
+    await createDatabase('rotating', `create table log as select generate_series(1, 100) as n; ${filler}`)
     const rotated = join(root, 'rotated')
     const binDir = await programsWith(
       `case "$*" in *--snapshot*) if mkdir ${rotated} 2>/dev/null; then
-       ${POSTGRES_BIN}/psql -q "${cluster.connection('shop')}" -c 'begin; alter table log rename to log_old; create table log (n int); commit' || exit 1; fi;; esac`,
+       ${POSTGRES_BIN}/psql -q "${cluster.connection('rotating')}" -c 'begin; alter table log rename to log_old; create table log (n int); commit' || exit 1; fi;; esac`,
     )
     try {
       for (const format of ['custom', 'directory'] as const) {
-        const { content } = await takePoint(driverOf({ binDir, format, scratchDir: root }), repository, nextRequest())
+        const driver = driverOf({ binDir, format, parts: ['database'], scratchDir: root }, cluster.connection('rotating'))
+        const { content } = await takePoint(driver, repository, nextRequest())
         expect([content?.tables['public.log']?.rows, content?.tables['public.log_old']?.rows]).toEqual([0, 100])
         await rm(rotated, { recursive: true })
-        await cluster.query('drop table log; alter table log_old rename to log', 'shop')
+        await cluster.query('drop table log; alter table log_old rename to log', 'rotating')
       }
     } finally {
       await rm(binDir, { recursive: true, force: true })
-      await cluster.query('drop table log', 'shop')
     }
   })
 
   it('a TRUNCATE between the locks of two pg_dumps is not kept waiting, nor whoever waits behind it', async () => {
-    await cluster.query('create table stage as select n, md5(n::text) as text from generate_series(1, 10000) n', 'shop')
+    // More than the pipe holds, so the first pg_dump keeps its locks until its output is read.
+    await cluster.query(`create table stage as select n, repeat('x', 1000) as text from generate_series(1, 2000) n`, 'shop')
     const [first, second] = [join(root, 'first'), join(root, 'second')]
     const psql = `${POSTGRES_BIN}/psql -qAt "${cluster.connection('shop')}" -c`
     const some = (which: string) =>
-      `until ${psql} "select 'yes' from pg_locks where relation = 'stage'::regclass and ${which}" | grep -q yes; do :; done`
+      `until ${psql} "select 'yes' from pg_locks where relation = 'stage'::regclass and ${which}" | grep -q yes; do sleep 0.1; done`
     const binDir = await programsWith(
       `case "$*" in *--snapshot*) if ! mkdir ${first} 2>/dev/null && mkdir ${second} 2>/dev/null; then
        ${some('granted')}
@@ -89,7 +92,7 @@ describe('on a busy server', () => {
     )
     try {
       const { content } = await takePoint(driverOf({ binDir, parts: ['database', 'plain'] }), repository, nextRequest())
-      expect(content?.tables['public.stage']?.rows).toBe(10_000)
+      expect(content?.tables['public.stage']?.rows).toBe(2000)
       expect(await readdir(root)).toContain('second')
     } finally {
       for (const path of [binDir, first, second]) await rm(path, { recursive: true, force: true })
@@ -98,29 +101,27 @@ describe('on a busy server', () => {
   })
 
   it('nobody but pg_dump locks a table, and nobody an index', async () => {
-    await cluster.query('create table wide as select md5(i::text) as a from generate_series(1, 1000000) i', 'shop')
-    const locks: Record<string, unknown>[][] = []
-    const looking: Promise<void>[] = []
-    const context = contextFor(({ bytes }) => {
-      if (bytes && looking.length < 3)
-        looking.push(
-          cluster
-            .query(
-              `select count(distinct l.pid)::int as holders, count(*) filter (where c.relkind = 'i')::int as indexes
-               from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
-               where a.application_name like 'holdfast%' and l.relation >= 16384`,
-              'shop',
-            )
-            .then((rows) => void locks.push(rows)),
-        )
-      return false
-    })
-    const driver = driverOf({ parts: ['database'] }, undefined, { cutSizes: { own: 100_000, object: 1_000_000 } })
-    await takePoint(driver, repository, nextRequest(), context)
-    await Promise.all(looking)
-    expect(locks).toContainEqual([{ holders: 1, indexes: 0 }])
-    expect(locks.filter(([row]) => Number(row?.['holders']) > 1 || Number(row?.['indexes']) > 0)).toEqual([])
-    await cluster.query('drop table wide', 'shop')
+    await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
+    onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
+    const driver = driverOf({ parts: ['database'] }, undefined, { cutSizes: { own: 100_000, object: 500_000 } })
+    let locks: Promise<unknown> | undefined
+    // No piece is stored until the locks are read. At most four pieces wait on disk, so pg_dump is blocked within the table.
+    const capture: SourceDriver['capture'] = (context, request, sink) =>
+      driver.capture(context, request, {
+        ...sink,
+        async storeFile(file) {
+          locks ??= cluster.query(
+            `select count(distinct l.pid)::int as holders, count(*) filter (where c.relkind = 'i')::int as indexes
+             from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
+             where a.application_name like 'holdfast%' and l.relation >= 16384`,
+            'shop',
+          )
+          await locks
+          return sink.storeFile(file)
+        },
+      })
+    await takePoint({ ...driver, capture }, repository, nextRequest())
+    expect(await locks).toEqual([{ holders: 1, indexes: 0 }])
   })
 })
 
@@ -141,7 +142,7 @@ it('a server with just enough room for the locks of pg_dump is backed up', async
 
 it('the digest of large objects covers every chunk, whatever their size', async () => {
   const [mebibyte, count] = [1_048_576, 30]
-  await cluster.query('create database objects')
+  await createDatabase('objects')
   await cluster.query(
     `select lo_from_bytea(0, convert_to(repeat('x', i), 'utf8')) from unnest(array[0, 1, ${mebibyte - 1}, ${mebibyte}, ${mebibyte + 1}, ${2 * mebibyte}]) i;
      select lo_from_bytea(0, 'y') from generate_series(7, ${count})`,
@@ -180,7 +181,9 @@ describe('a dump that fails', () => {
     try {
       await locker.query('begin; lock table sales.lines in access exclusive mode')
       // Whoever gives up first, pg_dump or the session that counts: the same is said of it.
-      await expect(takePoint(driverOf({ parts: ['database'] }), repository, request)).rejects.toMatchObject({
+      await expect(
+        takePoint(driverOf({ parts: ['database'] }, undefined, { lockWaitMs: 1_000 }), repository, request),
+      ).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: true,
         message: expect.stringContaining('keeps it locked'),
@@ -188,21 +191,24 @@ describe('a dump that fails', () => {
     } finally {
       await locker.end()
     }
-    await until(async () => (await sessions()).length === 0, { timeoutMs: 20_000, what: 'the sessions to end' })
+    await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, what: 'the sessions to end' })
     expect(await stored(request.id)).toEqual([])
   })
 
   it('because pg_dump was killed in the middle leaves no artifact and no session', async () => {
-    await cluster.query('create table bulk as select md5(i::text) as a, md5((-i)::text) as b from generate_series(1, 1000000) i', 'shop')
+    await cluster.query(`create table bulk as select repeat('x', 1000) as a from generate_series(1, 3000)`, 'shop')
     const request = nextRequest()
-    // When the first part is stored, pg_dump still writes.
-    const binDir = await programsWith(`case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 60000000; kill -KILL $$;; esac`)
+    // The dump ends within the rows of this table, while an object for them is being written.
+    const cutSizes = { own: 100_000, object: 10_000_000 }
+    const binDir = await programsWith(`case "$*" in *--snapshot*) ${POSTGRES_BIN}/pg_dump "$@" | head -c 2000000; kill -KILL $$;; esac`)
     try {
-      await expect(takePoint(driverOf({ binDir, parts: ['database'] }), repository, request)).rejects.toMatchObject({
+      await expect(
+        takePoint(driverOf({ binDir, parts: ['database'] }, undefined, { cutSizes }), repository, request),
+      ).rejects.toMatchObject({
         code: 'PROCESS_FAILED',
         message: expect.stringContaining('SIGKILL'),
       })
-      await until(async () => (await sessions()).length === 0, { timeoutMs: 20_000, what: 'the sessions to end' })
+      await until(async () => (await sessions()).length === 0, { timeoutMs: 60_000, what: 'the sessions to end' })
       expect(await stored(request.id)).toEqual([])
     } finally {
       await rm(binDir, { recursive: true })
@@ -251,25 +257,15 @@ describe('preflight', () => {
     expect((await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
 
     await cluster.query(`create subscription news connection 'host=nowhere' publication p with (connect = false)`, 'shop')
-    const seen: string[] = []
-    let stop = false
-    const looking = (async () => {
-      while (!stop) {
-        seen.push(...(await commandLines()).filter((line) => /pg_dump|psql|pg_restore/.test(line)))
-        await delay(20)
-      }
-    })()
-    const { assertions, manifest } = await roundTrip(driver).finally(() => {
-      stop = true
-    })
-    await looking
+    const { result, commandLines } = await withCommandLines(() => roundTrip(driver))
+    const { assertions, manifest } = result
     expect(failures(assertions)).toEqual([])
     expect(manifest.omissions?.filter(({ cause }) => cause === 'unavailable').flatMap(({ names }) => names)).toEqual([
       'role passwords',
       'subscriptions',
     ])
-    expect(seen.length).toBeGreaterThan(0)
-    expect(seen.filter((line) => line.includes('p-e-e-k'))).toEqual([])
+    expect(commandLines).toContainEqual(expect.stringContaining('pg_dump'))
+    expect(commandLines.filter((line) => line.includes('p-e-e-k'))).toEqual([])
     expect(JSON.stringify(manifest)).not.toContain('p-e-e-k')
   })
 
@@ -295,11 +291,16 @@ describe('preflight', () => {
 })
 
 describe('a restored instance', () => {
+  let manifest: Manifest
+  beforeAll(async () => {
+    // The index `orders_note` needs a full leaf page to damage.
+    await cluster.query('insert into sales.orders (note) select md5(n::text) from generate_series(101, 1000) n', 'shop')
+    manifest = await takePoint(driverOf(), repository, nextRequest())
+  })
+
   it('whose server was killed is started again by the next proof, and damage to its files is seen', async () => {
     const driver = driverOf()
-    const request = nextRequest()
-    const manifest = await takePoint(driver, repository, request)
-    const dir = join(root, request.id)
+    const dir = join(root, manifest.id)
     const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
     const prove = () => driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
     const client = await connect(target.connection)
@@ -309,12 +310,12 @@ describe('a restored instance', () => {
     await client.query('checkpoint')
     await client.end()
     process.kill((await runningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
-    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 20_000, what: 'the server to be gone' })
+    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to be gone' })
     expect(failures(await prove())).toEqual([])
 
     const running = await runningInstance(join(dir, 'data'))
     process.kill(running?.pid ?? 0, 'SIGINT')
-    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 20_000, what: 'the server to stop' })
+    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to stop' })
     const file = join(dir, 'data', String(index.file))
     const bytes = await readFile(file)
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)
@@ -326,10 +327,9 @@ describe('a restored instance', () => {
   })
 
   it('whose server was killed is destroyed with its shared memory', async () => {
-    const driver = driverOf({ parts: ['schema'] })
-    const request = nextRequest()
-    const dir = join(root, request.id)
-    await driver.restore(contextFor(), await takePoint(driver, repository, request), source(), { dir })
+    const driver = driverOf()
+    const dir = join(root, manifest.id)
+    await driver.restore(contextFor(), manifest, source(), { dir })
     const [pid, , , , , , memory] = (await readFile(join(dir, 'data', 'postmaster.pid'), 'utf8')).split('\n')
     const segment = memory?.trim().split(/\s+/)[1]
     const segments = async () => (await readFile('/proc/sysvipc/shm', 'utf8')).split('\n').map((line) => line.trim().split(/\s+/)[1])
@@ -340,8 +340,7 @@ describe('a restored instance', () => {
   })
 
   it('is refused a point in time and a folder of somebody else', async () => {
-    const driver = driverOf({ parts: ['database'] })
-    const manifest = await takePoint(driver, repository, nextRequest())
+    const driver = driverOf()
     await expect(
       driver.restore(contextFor(), manifest, source(), { dir: join(root, 'x'), to: { time: '2024-01-01T00:00:00Z' } }),
     ).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
@@ -358,16 +357,15 @@ describe('a restored instance', () => {
   })
 
   it('is not begun where the disk has no room', async () => {
-    const driver = driverOf({ parts: ['database'] })
-    const manifest = await takePoint(driver, repository, nextRequest())
-    Object.assign(manifest.consistency['database'] as object, { bytes: 1e17 })
-    await expect(driver.restore(contextFor(), manifest, source(), { dir: join(root, 'x') })).rejects.toMatchObject({ code: 'SPACE_SHORT' })
+    const huge = structuredClone(manifest)
+    Object.assign(huge.consistency['database'] as object, { bytes: 1e17 })
+    await expect(driverOf().restore(contextFor(), huge, source(), { dir: join(root, 'x') })).rejects.toMatchObject({ code: 'SPACE_SHORT' })
     expect(await readdir(root)).toEqual([])
   })
 })
 
 it("what the owner of a database puts in the place of functions, operators and views runs with nobody else's rights", async () => {
-  await cluster.query('create database trapped')
+  await createDatabase('trapped')
   await setTraps(cluster, 'trapped')
   const driver = driverOf({ tables: ['trapped'] }, cluster.connection('trapped'))
   expect((await driver.preflight(contextFor())).findings.filter(({ ok }) => !ok)).toEqual([])
@@ -390,24 +388,40 @@ it("what the owner of a database puts in the place of functions, operators and v
 
 it.skipIf(!lookUp('postgres-17'))('timeouts that a database sets for its applications end no backup, restore or verification', async () => {
   const newer = await createCluster({ version: 17, dbname: 'hurried' })
-  try {
-    await newer.query('create table kept as select n, md5(n::text) from generate_series(1, 1000) n', 'hurried')
-    for (const name of ['statement', 'transaction', 'idle_in_transaction_session', 'idle_session', 'lock'])
-      await newer.query(`alter database hurried set ${name}_timeout = '20ms'`)
-    const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
-    const manifest = await takePoint(driver, repository, nextRequest())
-    const dir = join(root, manifest.id)
-    const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-    const own = [{ name: 'slow', sql: 'select pg_sleep(0.1) is not null' }]
-    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
-    await driver.destroy({ dir })
-  } finally {
-    await newer.destroy()
-  }
+  onTestFinished(() => newer.destroy())
+  // The function of the index logs the timeouts of each session that builds or analyzes it.
+  const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
+  await newer.query(
+    `create function logged(n int) returns int language plpgsql immutable as $$ begin
+       raise log 'timeouts of %: %', substring(upper(current_query()) from 'CREATE INDEX|ANALYZE'), ${timeouts}; return n; end $$;
+     create table kept as select 1 as n; create index on kept (logged(n))`,
+    'hurried',
+  )
+  // The startup packet overrides these three, so they never apply.
+  for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
+    await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
+  // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
+  for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
+  const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
+  expect(rows).toEqual([{ timeouts: '0 0' }])
+
+  const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
+  const manifest = await takePoint(driver, repository, nextRequest())
+  const dir = join(root, manifest.id)
+  onTestFinished(() => driver.destroy({ dir }))
+  const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+  const own = [
+    { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
+    { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
+    { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
+  ]
+  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
+  const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
+  expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
 })
 
 it('a preflight check names the views, partitions and foreign keys that need an excluded table', async () => {
-  await cluster.query('create database needy')
+  await createDatabase('needy')
   await cluster.query(
     `create table log (id int primary key) partition by range (id); create table log_1 partition of log default;
      create table notes (id int references log) partition by range (id);

@@ -2,26 +2,20 @@
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
-import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { copyTablesBack } from '../../src/copy-back/copy-back.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
 
 describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debian package)', () => {
-  let server: Cluster
-  const driver = () => driverOf({}, server.connection('jobs'))
-  const ask = (sql: string) => server.query(sql, 'jobs')
+  const driver = () => driverOf({}, cluster.connection('jobs'))
+  const ask = (sql: string) => cluster.query(sql, 'jobs')
   beforeAll(async () => {
-    await openLogicalCases()
-    server = await createCluster({ dbname: 'jobs', settings: { shared_preload_libraries: 'pg_cron', 'cron.database_name': 'jobs' } })
+    await openLogicalCases({ dbname: 'jobs', settings: { shared_preload_libraries: 'pg_cron', 'cron.database_name': 'jobs' } })
     await ask(`create extension pg_cron; create table kept as select 7 as n; select cron.schedule('0 0 29 2 *', 'select 1');
       create role app; grant usage on schema cron to app`)
   })
-  afterAll(async () => {
-    await server?.destroy()
-    await closeLogicalCases()
-  })
+  afterAll(closeLogicalCases)
 
   it('is verified with its jobs, and the copy has no scheduler that would run them', async () => {
     const sql = `select command, (select count(*)::int from pg_stat_activity where backend_type ~ 'cron') as schedulers from cron.job`
@@ -43,7 +37,7 @@ describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debia
     const [dir, tables] = [join(root, 'jobs'), ['cron.job']]
     const { target } = await driver().restore(contextFor(), manifest, source(), { dir, choice: { tables } })
     await copyTablesBack({
-      ...{ restored: target.connection, live: async () => server.connection('jobs'), tables, suffix: '', triggers: true },
+      ...{ restored: target.connection, live: async () => cluster.connection('jobs'), tables, suffix: '', triggers: true },
       ...{ signal: contextFor().signal, receipt: join(dir, 'receipt'), beforeCommit: async () => {} },
     }).finally(() => driver().destroy({ dir }))
     await ask(`select cron.schedule('0 0 29 2 *', 'select 2')`)

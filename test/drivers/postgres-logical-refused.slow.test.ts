@@ -12,14 +12,24 @@ import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
 import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
 import { runRestore } from '../../src/drivers/postgres-logical/refused.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openLogicalCases,
+  repository,
+  root,
+  roundTrip,
+  source,
+} from '../support/logical-cases.ts'
 
-beforeAll(openLogicalCases)
+beforeAll(() => openLogicalCases())
 afterAll(closeLogicalCases)
 
 describe('what comes back of a good dump', () => {
   it('is every row, where functions need the search path, and checks hold no longer for rows of before', async () => {
-    await cluster.query('create database lived')
+    await createDatabase('lived')
     await cluster.query(
       `create extension unaccent; create function plain(text) returns text language sql immutable as 'select unaccent($1)';
        create table names (n text, p text generated always as (plain(n)) stored); insert into names values ('Zoë');
@@ -46,62 +56,69 @@ describe('what comes back of a good dump', () => {
   const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
     create function by_path() returns int language sql immutable as 'select one()'`
 
-  it.each([
-    ['forced', 'row security binds its owner', 'alter table kept enable row level security, force row level security'],
-    ['revoked', 'its owner may not insert', 'revoke insert on kept from revoked'],
-    [
-      'shut',
-      'its owner may not use its schema',
-      'create schema shut; alter table kept set schema shut; create view kept as table shut.kept',
-    ],
-    ['referred', 'a foreign key refers to it', 'create table child (n int references kept); insert into child values (7)'],
-    [
-      'child',
-      'it has a foreign key',
-      'create table up (n int primary key); insert into up values (7); alter table kept add foreign key (n) references up',
-    ],
-  ])('is every row of a table that needs the search path (%s: %s)', async (name, _, sql) => {
-    await cluster.query(`create database ${name}`)
-    await cluster.query(
-      `${BY_PATH}; create role ${name}; create table kept (n int primary key check (by_path() = 1)); insert into kept values (7);
-       alter table kept owner to ${name}; ${sql}`,
-      name,
+  it('is every row of tables that need the search path, whatever else keeps their owner from loading them', async () => {
+    /** By the name of the table and its owner. */
+    const obstacles = {
+      forced: 'alter table forced enable row level security, force row level security',
+      revoked: 'revoke insert on revoked from revoked',
+      shut: 'create schema closed; alter table shut set schema closed; create view shut as table closed.shut',
+      referred: 'create table referring (n int references referred); insert into referring values (7)',
+      child: 'create table up (n int primary key); insert into up values (7); alter table child add foreign key (n) references up',
+    }
+    const tables = Object.entries(obstacles).map(
+      ([name, sql]) => `create role ${name}; create table ${name} (n int primary key check (by_path() = 1)); insert into ${name} values (7);
+        alter table ${name} owner to ${name}; ${sql};`,
     )
-    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection(name)), 'select n from kept')
-    expect([rows, warnings, failures(assertions)]).toEqual([[{ n: 7 }], [], []])
+    // Partitions by the hash of an enum are loaded through their parent.
+    await createDatabase(
+      'obstacles',
+      `${BY_PATH}; ${tables.join('\n')}
+       create type mood as enum ('a', 'b', 'c'); create table moods (mood mood check (by_path() = 1)) partition by hash (mood);
+       create table moods_0 partition of moods for values with (modulus 2, remainder 0);
+       create table moods_1 partition of moods for values with (modulus 2, remainder 1); insert into moods values ('a'), ('b'), ('c')`,
+    )
+    const columns = Object.keys(obstacles).map((name) => `(table ${name}) as ${name}`)
+    const ask = `select ${columns.join(', ')}, (select count(*)::int from moods) as moods`
+    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('obstacles')), ask)
+    expect([rows, warnings, failures(assertions)]).toEqual([[{ forced: 7, revoked: 7, shut: 7, referred: 7, child: 7, moods: 3 }], [], []])
   })
 
-  it.each([
-    [
-      'partitioned',
-      'create table kept (n int constraint few check (n < most())) partition by list (n); create table k7 partition of kept for values in (7); create table rest partition of kept default',
-    ],
-    ['inherited', 'create table up (n int constraint few check (n < most())); create table kept () inherits (up)'],
-    ['domain', 'create domain little as int constraint few check (value < most()); create table kept (n little)'],
-  ])('is every row that violates a check which is not that of its own table: %s', async (name, sql) => {
-    await cluster.query(`create database ${name}`)
-    const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
-    await cluster.query(`${most(10)}; ${sql}; insert into kept values (7), (9); ${most(5)}`, name)
-    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection(name)), 'select sum(n)::int from kept')
-    expect([rows, warnings]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)]])
+  const most = (n: number) => `create or replace function most() returns int language sql immutable as 'select ${n}'`
+
+  it('is every row that violates an inherited check', async () => {
+    await createDatabase(
+      'inherited',
+      `${most(10)}; create table up (n int constraint few check (n < most())); create table kept () inherits (up);
+       insert into kept values (7), (9); ${most(5)}`,
+    )
+    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('inherited')), 'select sum(n)::int from kept')
+    expect([rows, warnings, failures(assertions)]).toEqual([[{ sum: 16 }], [expect.stringMatching(/^few is NOT VALID/)], []])
+  })
+
+  it('is every row that violates the check of a domain, or the check or foreign key of a partitioned table', async () => {
+    await createDatabase(
+      'violated',
+      `${most(10)}; create table parted (n int constraint of_parent check (n < most())) partition by list (n);
+       create table p7 partition of parted for values in (7); create table rest partition of parted default; insert into parted values (7), (9);
+       create domain little as int constraint of_domain check (value < most()); create table typed (n little); insert into typed values (7), (9);
+       create table up (n int primary key); create table orphans (n int references up) partition by list (n);
+       create table orphans_rest partition of orphans default; set session_replication_role = replica; insert into orphans values (7); ${most(5)}`,
+    )
+    const { assertions, rows, warnings } = await roundTrip(
+      driverOf({}, cluster.connection('violated')),
+      `select (select sum(n)::int from parted) as parted, (select sum(n)::int from typed) as typed, (table orphans) as orphan, conname
+       from pg_constraint where conrelid = 'orphans_rest'::regclass`,
+    )
+    expect(rows).toEqual([{ parted: 16, typed: 16, orphan: 7, conname: 'orphans_n_fkey' }])
+    expect(warnings.toSorted()).toEqual(
+      ['of_domain', 'of_parent', 'orphans_n_fkey'].map((name) => expect.stringMatching(new RegExp(`^${name} is NOT VALID`))),
+    )
     // pg_dump prints a partition or a domain differently once its check is NOT VALID.
-    expect(failures(assertions).map(({ name }) => name)).toEqual(name === 'inherited' ? [] : ['definitions'])
-  })
-
-  it('is the foreign key of a partitioned table with orphans', async () => {
-    await cluster.query('create database orphans')
-    await cluster.query(
-      `create table up (n int primary key); create table kept (n int references up) partition by list (n);
-       create table rest partition of kept default; set session_replication_role = replica; insert into kept values (7)`,
-      'orphans',
-    )
-    const ask = `select n, conname from kept, pg_constraint where conrelid = 'rest'::regclass`
-    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('orphans')), ask)
-    expect([rows, warnings]).toEqual([[{ n: 7, conname: 'kept_n_fkey' }], [expect.stringMatching(/^kept_n_fkey is NOT VALID/)]])
+    expect(failures(assertions).map(({ name }) => name)).toEqual(['definitions'])
   })
 
   it('is the same from an SQL script, and rows of a missing table are never run as SQL', async () => {
-    await cluster.query('create database scripted')
+    await createDatabase('scripted')
     await cluster.query(
       `${BY_PATH}; create function gone(text) returns text language c as '$libdir/unaccent', 'unaccent_dict';
        create table a_lost (note text default gone('')); insert into a_lost values ('create table public.was_run ();');
@@ -127,20 +144,8 @@ describe('what comes back of a good dump', () => {
     expect(failures(assertions).map(({ name }) => name)).toEqual(['table public.a_lost', 'definitions'])
   })
 
-  it('is every row of partitions that need the search path and are loaded through their parent', async () => {
-    await cluster.query('create database hashed')
-    await cluster.query(
-      `${BY_PATH}; create type mood as enum ('a', 'b', 'c'); create table moods (mood mood check (by_path() = 1)) partition by hash (mood);
-       create table moods_0 partition of moods for values with (modulus 2, remainder 0);
-       create table moods_1 partition of moods for values with (modulus 2, remainder 1); insert into moods values ('a'), ('b'), ('c')`,
-      'hashed',
-    )
-    const { assertions, warnings } = await roundTrip(driverOf({}, cluster.connection('hashed')), 'select 1')
-    expect([warnings, failures(assertions)]).toEqual([[], []])
-  })
-
   it('is every row, once, of tables with the same name in several schemas, though one of them is missing', async () => {
-    await cluster.query('create database tenants')
+    await createDatabase('tenants')
     const table = (schema: string) =>
       `create schema ${schema}; create table ${schema}.t (n int check (by_path() = 1)); insert into ${schema}.t values (7);`
     await cluster.query(
@@ -149,25 +154,27 @@ describe('what comes back of a good dump', () => {
        alter table a.t add note text, alter note set default gone(''); update pg_proc set probin = '$libdir/no_such_library' where proname = 'gone'`,
       'tenants',
     )
-    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('tenants')), 'table b.t union all table c.t')
+    const { rows, warnings } = await roundTrip(driverOf({}, cluster.connection('tenants')), 'table b.t union all table c.t', {
+      verify: false,
+    })
     expect(rows).toEqual([{ n: 7 }, { n: 7 }])
     expect(warnings.join()).toContain('table a.t')
   })
 
   it('names the rows that an extension of another version has no table for', async () => {
-    await cluster.query('create database extended')
+    await createDatabase('extended')
     // The source's extension has a table that its script does not make here.
     await cluster.query(
       `create extension unaccent; create table rules as select 7 as n; alter extension unaccent add table rules;
        update pg_extension set extconfig = array['rules'::regclass::oid], extcondition = '{""}' where extname = 'unaccent'`,
       'extended',
     )
-    const { warnings } = await roundTrip(driverOf({}, cluster.connection('extended')), 'select 1')
+    const { warnings } = await roundTrip(driverOf({}, cluster.connection('extended')), 'select 1', { verify: false })
     expect(warnings).toEqual([expect.stringContaining('missing: rows of public.rules: relation "public.rules" does not exist; ')])
   })
 
   it('is all but what needs a library that is not there; that is named, and nothing live is replaced', async () => {
-    await cluster.query('create database older')
+    await createDatabase('older')
     await cluster.query(
       `create function gone(internal, internal, internal, internal) returns internal language c as '$libdir/unaccent', 'unaccent_lexize';
        create table kept as select 7 as n; create function asks(internal) returns internal language internal as 'boolin';
@@ -217,7 +224,7 @@ describe('what comes back of a good dump', () => {
 })
 
 it('what a restore would lack is said before the first backup', async () => {
-  await cluster.query('create database doubtful')
+  await createDatabase('doubtful')
   await cluster.query(
     `create role dumper login in role pg_read_all_data; select lo_from_bytea(0, 'x'); insert into pg_extension
        select 99999, 'no_such_extension', 10, extnamespace, true, '1', null, null from pg_extension limit 1;
@@ -238,7 +245,7 @@ it('what a restore would lack is said before the first backup', async () => {
 })
 
 it('a check that differs fails a verification and an equal one passes, also for points that have it in the digest of its table', async () => {
-  await cluster.query('create database checked')
+  await createDatabase('checked')
   await cluster.query('create table t (n int constraint few check (n < 5))', 'checked')
   const driver = driverOf({}, cluster.connection('checked'))
   const manifest = await takePoint(driver, repository, nextRequest())
@@ -253,8 +260,8 @@ it('a check that differs fails a verification and an equal one passes, also for 
   const older = { ...manifest, content: { ...(manifest.content as Content), schema: digest(table) } }
   const dir = join(root, 'checked')
   onTestFinished(() => driver.destroy({ dir }))
+  const { target } = await driver.restore(contextFor(), older, source(), { dir })
   for (const point of [manifest, older]) {
-    const { target } = await driver.restore(contextFor(), point, source(), { dir })
     const failedWith = async (check: string) => {
       const sql = `drop extension if exists amcheck; alter table public.t drop constraint few, add constraint few check (${check})`
       await withClient(target.connection, {}, (client) => client.query(sql))
@@ -266,7 +273,7 @@ it('a check that differs fails a verification and an equal one passes, also for 
 })
 
 it('a script of another version is loaded without the settings and notes that this server does not know', async () => {
-  await cluster.query('create database newer')
+  await createDatabase('newer')
   const load = {
     config: { binDir: POSTGRES_BIN },
     manifest: { versions: {} },
@@ -297,7 +304,7 @@ it('an archive that cannot be read is not tried again', async () => {
 })
 
 it('a role that only row security keeps out is told that, and no grant that it has already', async () => {
-  await cluster.query('create database secured')
+  await createDatabase('secured')
   await cluster.query(
     'create role bound login in role pg_read_all_data; create table t (); alter table t enable row level security',
     'secured',

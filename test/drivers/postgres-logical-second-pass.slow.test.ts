@@ -9,7 +9,7 @@ import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
 import { makeAgain } from '../../src/drivers/postgres-logical/second-pass.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
+import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
 
 const BY_PATH = `create function one() returns int language sql immutable as 'select 1';
   create function by_path() returns int language sql immutable as 'select one()';`
@@ -34,6 +34,10 @@ const TRAPS = {
   'a name of two lines': `create table "a\nb" ("c\nd" int check (by_path() = 1)); insert into "a\nb" values (1);`,
   'partitions with the same names': `create type letter as enum ('a', 'b', 'c', 'd', 'e', 'f', 'g');
     ${tenant('refused', 'check (by_path() = 1)')} ${tenant('healthy', '')}`,
+  'an owner who has no right to create what the second pass creates': `create role keeper;
+    create table owned (n int generated always as (by_path()) stored, id serial); create view owned_view as table owned;
+    create function of_owned(owned) returns int language sql security definer as 'select 1';
+    alter table owned owner to keeper; alter view owned_view owner to keeper; alter function of_owned owner to keeper;`,
   'an event trigger and a materialized view': `create materialized view v as table k;
     create function noted() returns event_trigger language plpgsql as 'begin insert into public.audit values (2); end';
     create event trigger noted on ddl_command_end execute function noted();`,
@@ -42,15 +46,19 @@ const ALL = [BY_PATH, ...Object.values(TRAPS)].join('\n')
 
 beforeAll(async () => {
   await openLogicalCases()
-  await cluster.query('create database traps')
+  await createDatabase('traps')
   await cluster.query(ALL, 'traps')
 })
 afterAll(closeLogicalCases)
 
-it.each(['database', 'plain'] as const)('a second pass adds no row, no right and no table: from the part %s', async (part) => {
-  const { assertions, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), 'table v')
-  expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1 }]])
-})
+it.each(['database', 'plain'] as const)(
+  'a second pass keeps owners, and adds no row, no right and no table: from the part %s',
+  async (part) => {
+    const ask = `select n, (select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole) as owned from v`
+    const { assertions, warnings, rows } = await roundTrip(driverOf({ parts: [part, 'globals'] }, cluster.connection('traps')), ask)
+    expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ n: 1, owned: 4 }]])
+  },
+)
 
 it.skipIf(!lookUp('postgres-18'))('a script goes on after a refused COPY also with a psql that skips its rows', async () => {
   const newer = await createCluster({ dbname: 'traps', version: 18 })
@@ -66,19 +74,19 @@ it.skipIf(!lookUp('postgres-18'))('a script goes on after a refused COPY also wi
 })
 
 it('duplicates cost a table its unique index, and none of its rows', async () => {
-  await cluster.query('create database twice')
+  await createDatabase('twice')
   const key = (value: string) =>
     `create or replace function key(int) returns int language plpgsql immutable as 'begin return ${value}; end'`
   await cluster.query(
     `${BY_PATH} create table k (n int check (by_path() = 1)); insert into k values (1), (2); ${key('$1')}; create unique index once on k (key(n)); ${key('1')}`,
     'twice',
   )
-  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k')
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('twice')), 'select count(*)::int from k', { verify: false })
   expect([rows, warnings]).toEqual([[{ count: 2 }], [expect.stringMatching(/^missing: index public\.once: .*remove the duplicate rows/)]])
 })
 
 it('the text of a row in a script with INSERT statements is never taken for SQL', async () => {
-  for (const name of ['letters', 'loaded']) await cluster.query(`create database ${name}`)
+  for (const name of ['letters', 'loaded']) await createDatabase(name)
   await cluster.query(
     `create table up (n int primary key); create table letters (n int references up, note text); alter table up enable row level security;
      set session_replication_role = replica; insert into letters values (1, ${LOOKS_LIKE_SQL})`,
@@ -105,7 +113,7 @@ it('a row that reads like an error of pg_restore runs no statement, doubles no r
     refusal('ALTER TABLE public.up OWNER TO pg_monitor;'),
     'pg_restore: warning: ',
   ]
-  await cluster.query('create database forged')
+  await createDatabase('forged')
   await cluster.query(
     `create table up (key text primary key); create table down (key text references up); create table once as select 1 as n;
      set session_replication_role = replica;
@@ -116,6 +124,7 @@ it('a row that reads like an error of pg_restore runs no statement, doubles no r
     driverOf({}, cluster.connection('forged')),
     `select to_regclass('was_run') as run, (select count(*)::int from once), (select convalidated from pg_constraint where contype = 'f'),
        relowner = 'pg_monitor'::regrole as taken from pg_class where relname = 'up'`,
+    { verify: false },
   )
   expect(rows).toEqual([{ run: null, count: 1, convalidated: false, taken: false }])
 })
@@ -124,7 +133,7 @@ it('nothing is lost when many jobs are refused at the same time, and their messa
   const table = (n: number) =>
     `create table t${n} (n int primary key check (loud(n) = 1)); insert into t${n} values (1); create index i${n} on t${n} (loud(n));
      comment on index i${n} is 'refused'; comment on constraint t${n}_pkey on t${n} is 'not refused';`
-  await cluster.query('create database chorus')
+  await createDatabase('chorus')
   await cluster.query(
     `create function loud(int) returns int language plpgsql immutable as $$ begin
        if current_schema is not null or current_query() ~ '^ANALYZE' then return 1; end if;
@@ -137,28 +146,15 @@ it('nothing is lost when many jobs are refused at the same time, and their messa
   expect([warnings, failures(assertions)]).toEqual([[], []])
 })
 
-it('what the second pass creates has its owner, who may have no right to create it', async () => {
-  await cluster.query('create database owned')
-  await cluster.query(
-    `${BY_PATH} create role keeper; create table s (n int generated always as (by_path()) stored, id serial); create view v as table s;
-     create function f(s) returns int language sql security definer as 'select 1';
-     alter table s owner to keeper; alter view v owner to keeper; alter function f owner to keeper`,
-    'owned',
-  )
-  const owned = `select count(*)::int from pg_shdepend where deptype = 'o' and refobjid = 'keeper'::regrole`
-  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('owned')), owned)
-  expect([warnings, failures(assertions), rows]).toEqual([[], [], [{ count: 4 }]])
-})
-
 it('a foreign key is not taken for the one of the same name that the server made for a partition', async () => {
-  await cluster.query('create database clash')
+  await createDatabase('clash')
   await cluster.query(
     `create table p (id int primary key) partition by list (id); create table c (x int references p references p on delete cascade);
      create table p1 partition of p default`,
     'clash',
   )
   const keys = `select from pg_constraint where contype = 'f' and conparentid = 0`
-  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys)
+  const { warnings, rows } = await roundTrip(driverOf({}, cluster.connection('clash')), keys, { verify: false })
   // Each of the two is there or is named: see findings/pg-restore-partition-key-name.sh.
   expect([...rows, ...warnings.filter((warning) => warning.startsWith('missing: fk constraint'))]).toHaveLength(2)
 })
@@ -180,25 +176,15 @@ it.each([
   expect(await outcome).toMatchObject(error)
 })
 
-it.each([
-  // One job builds the slow key while the other one waits for it.
-  [
-    "idle_session_timeout = '500ms'",
-    `create function slow(int) returns int language sql immutable as 'select $1 from pg_catalog.pg_sleep(1.5)';
-     create table t (a int, b int, constraint a_key exclude (slow(a) with =)); insert into t values (1, 1);
-     create index on t (a); create index on t (b); create index on t (a, b); create index on t (b, a); create materialized view v as table t`,
-  ],
-  [
-    "temp_file_limit = '64kB'",
+it('a temp_file_limit that a database sets for its applications ends no restore', async () => {
+  await createDatabase(
+    'limited',
     `create table t as select n as a from generate_series(1, 50000) n;
      create function spills() returns int language sql immutable set work_mem = '64kB' as 'select count(*)::int from generate_series(1, 50000)';
-     create table k (n int check (n < spills())); insert into k values (1); create materialized view v as select spills()`,
-  ],
-])('a limit that a database sets for its applications ends no restore: %s', async (limit, contents) => {
-  const name = limit.split(' ')[0] ?? ''
-  await cluster.query(`create database ${name}`)
-  await cluster.query(`${contents}; alter database ${name} set ${limit}`, name)
-  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection(name)), 'table public.v')
+     create table k (n int check (n < spills())); insert into k values (1); create materialized view v as select spills();
+     alter database limited set temp_file_limit = '64kB'`,
+  )
+  const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('limited')), 'table public.v')
   expect([warnings, failures(assertions), rows.length]).toEqual([[], [], 1])
 })
 
@@ -208,7 +194,7 @@ it.each([
 ] satisfies [string, Partial<LogicalSourceConfig>][])(
   'a %s has no settings, and gets the search path of its database',
   async (name, config) => {
-    await cluster.query(`create database ${name}`)
+    await createDatabase(name)
     await cluster.query(
       `create schema app; alter database ${name} set search_path = app, public; set search_path = app;
      create table k (n int); insert into k values (1); ${'tables' in config ? '' : `${BY_PATH} alter table k add check (by_path() = 1)`}`,

@@ -11,9 +11,20 @@ import { connect } from '../support/session.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openShopCases,
+  repository,
+  restoreAndAsk,
+  root,
+  roundTrip,
+  source,
+} from '../support/logical-cases.ts'
 
-beforeAll(openLogicalCases)
+beforeAll(openShopCases)
 afterAll(closeLogicalCases)
 
 describe('every shape of a dump proves equal', () => {
@@ -53,28 +64,26 @@ describe('every shape of a dump proves equal', () => {
     expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
   })
 
-  it('without globals, with the roles by name', async () => {
+  const NAMES = `select string_agg(format('%I', relname), ' ' order by relname) from pg_class c join pg_namespace n on n.oid = relnamespace
+    where relkind in ('r', 'S') and nspname !~ '^(pg_|information)'`
+
+  it('of all but some tables and without globals, with the roles by name', async () => {
     const { assertions, rows } = await roundTrip(
-      driverOf({ parts: ['database'] }),
-      `select rolcanlogin from pg_roles where rolname = 'clerk'`,
+      driverOf({ parts: ['database'], excludeTables: ['sales.events*', 'sales.lines'] }),
+      `select rolcanlogin, (${NAMES}) as names from pg_roles where rolname = 'clerk'`,
     )
-    expect([failures(assertions), rows]).toEqual([[], [{ rolcanlogin: false }]])
+    expect([failures(assertions), rows]).toEqual([[], [{ rolcanlogin: false, names: '"T.x" "count down" empty orders orders_id_seq' }]])
   })
 
-  it('of a schema, of a table, and of all but some', async () => {
+  it('of schemas, and of tables', async () => {
     const names = async (more: Partial<LogicalSourceConfig>) => {
-      const { assertions, rows } = await roundTrip(
-        driverOf(more),
-        `select string_agg(format('%I', relname), ' ' order by relname) as names from pg_class c join pg_namespace n on n.oid = relnamespace where relkind in ('r', 'S') and nspname !~ '^(pg_|information)'`,
-      )
+      const { assertions, rows } = await roundTrip(driverOf(more), `select (${NAMES}) as names`)
       expect(failures(assertions)).toEqual([])
       return rows[0]?.['names']
     }
-    expect(await names({ schemas: ['"Odd Name"'] })).toBe('"T.x" "count down"')
-    expect(await names({ schemas: ['public'] })).toBe('empty')
+    expect(await names({ schemas: ['"Odd Name"', 'public'] })).toBe('"T.x" "count down" empty')
     expect(await names({ schemas: ['public'], parts: ['plain', 'globals'] })).toBe('empty')
     expect(await names({ tables: ['"Odd Name"."T.x"', 'empty'] })).toBe('"T.x" empty')
-    expect(await names({ excludeTables: ['sales.events*', 'sales.lines'] })).toBe('"T.x" "count down" empty orders orders_id_seq')
   })
 
   it('in another encoding and a tablespace of its own, of the database postgres too', async () => {
@@ -96,47 +105,8 @@ describe('every shape of a dump proves equal', () => {
     expect([failures(main.assertions), main.rows]).toEqual([[], [{ x: 1 }]])
   })
 
-  it('under a name that programs read as a pattern or a connection, with partitions by the hash of an enum, and tables that inherit', async () => {
-    const name = 'host=My.Shop'
-    await cluster.query(`create database "${name}"`)
-    await cluster.query(
-      `create type size as enum ('s', 'm', 'l', 'xl');
-       create table shirts (size size, n int) partition by hash (size);
-       create table shirts_0 partition of shirts for values with (modulus 2, remainder 0);
-       create table shirts_1 partition of shirts for values with (modulus 2, remainder 1);
-       insert into shirts select s, n from unnest(enum_range(null::size)) s, generate_series(1, 100) n;
-       create table things (a int); create table books (pages int) inherits (things); insert into books values (1, 2);
-       alter table things add b float8 default 0.1;
-       create table late (b float8, a int); insert into late values ('nan', 3); alter table late inherit things`,
-      name,
-    )
-    const { assertions, rows, manifest } = await roundTrip(
-      driverOf({}, cluster.connection(`'${name}'`)),
-      'select count(*)::int as n from shirts',
-    )
-    expect([failures(assertions), rows]).toEqual([[], [{ n: 400 }]])
-    expect(manifest.content?.tables['public.shirts']?.rows).toBe(400)
-    await cluster.query(`drop database "${name}"`)
-  })
-
-  it('with an index whose function needs rights that its owner was given, of a table with partitions', async () => {
-    await cluster.query('create database entitled')
-    await cluster.query(
-      `create role counter; create schema tools; grant usage on schema tools to counter;
-       create function tools.flat(t text) returns text language sql immutable as $$select translate($1, 'é', 'e')$$;
-       create function flat(t text) returns text language plpgsql immutable as 'begin return tools.flat(t); end';
-       create table t (i int, n text) partition by range (i); create table t1 partition of t for values from (0) to (50);
-       create table t2 partition of t default; insert into t select i, 'é' || i from generate_series(1, 100) i;
-       create index t_n on t (flat(n)); comment on index t_n is 'search'; alter table t owner to counter;
-       alter table t1 owner to counter; alter table t2 owner to counter`,
-      'entitled',
-    )
-    const { assertions, rows, warnings } = await roundTrip(driverOf({}, cluster.connection('entitled')), 'select count(*)::int as n from t')
-    expect([failures(assertions), rows, warnings]).toEqual([[], [{ n: 100 }], []])
-  })
-
   it('with rows that break a foreign key, in a database whose settings and event triggers are against writing', async () => {
-    await cluster.query('create database stubborn')
+    await createDatabase('stubborn')
     await cluster.query(
       `create table a (id int primary key); create table b (a int references a); set session_replication_role = replica; insert into b values (7);
        set session_replication_role = origin; comment on constraint b_a_fkey on b is 'its parent';
@@ -166,88 +136,30 @@ describe('every shape of a dump proves equal', () => {
 
   it('under the load of writers, all parts in one snapshot', async () => {
     await cluster.query('create table moved (side text, n int); insert into moved values (1, 1000), (2, 0); create sequence busy', 'shop')
+    const transfer = `begin; update moved set n = n - 1 where side = '1'; select pg_sleep(0.005);
+      update moved set n = n + 1 where side = '2'; insert into sales.orders (note) values (nextval('busy')); commit`
+    await cluster.query(transfer, 'shop')
     let stop = false
     const writers = Array.from({ length: 3 }, async () => {
       const client = await connect(cluster.connection('shop'))
-      while (!stop)
-        await client.query(
-          `begin; update moved set n = n - 1 where side = '1'; update moved set n = n + 1 where side = '2'; insert into sales.orders (note) values (nextval('busy')); commit`,
-        )
+      while (!stop) await client.query(transfer)
       await client.end()
     })
-    const { assertions, rows } = await roundTrip(
-      driverOf(),
-      'select sum(n)::int as whole, max(n) filter (where side = $$2$$) > 0 as moved from moved',
-    ).finally(() => {
+    const manifest = await takePoint(driverOf(), repository, nextRequest()).finally(() => {
       stop = true
     })
     await Promise.all(writers)
+    const { assertions, rows } = await restoreAndAsk(
+      driverOf(),
+      manifest,
+      'select sum(n)::int as whole, max(n) filter (where side = $$2$$) > 0 as moved from moved',
+    )
     expect([failures(assertions), rows]).toEqual([[], [{ whole: 1000, moved: true }]])
     await cluster.query('drop table moved; drop sequence busy', 'shop')
   })
 
-  it('with what only the server knows of itself, and definitions that hold a moment, on a server that is not in UTC', async () => {
-    await cluster.query(`alter system set timezone to 'Europe/Berlin'`)
-    await cluster.query('select pg_reload_conf()')
-    // As servers note it that are newer than the programs.
-    await cluster.query(
-      `create table moments (at timestamptz check (at > '2024-07-01 12:00+00'), noted int, mixed int);
-       insert into moments values ('2025-01-01 00:00+00', 1, 1);
-       alter table moments alter mixed set (n_distinct = 5);
-       update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')`,
-      'shop',
-    )
-    try {
-      const { assertions, rows } = await roundTrip(
-        driverOf(),
-        `select attoptions as options from pg_attribute where attname in ('noted', 'mixed') order by attname`,
-      )
-      expect([failures(assertions), rows]).toEqual([[], [{ options: ['n_distinct=5'] }, { options: null }]])
-    } finally {
-      await cluster.query('drop table moments', 'shop')
-      await cluster.query('alter system reset timezone')
-      await cluster.query('select pg_reload_conf()')
-    }
-  })
-
-  it('with materialized views that need a search path, or another server: one that cannot be filled is named', async () => {
-    let visits = 0
-    const elsewhere = createServer((socket) => {
-      visits += 1
-      socket.destroy()
-    })
-    await new Promise<void>((resolve) => elsewhere.listen(0, '127.0.0.1', resolve))
-    const { port } = elsewhere.address() as AddressInfo
-    await cluster.query(
-      `create table items (w text); insert into items values ('one');
-       create function n_items() returns bigint language sql stable as 'select count(*) from items';
-       create materialized view by_path as select n_items() as n`,
-      'shop',
-    )
-    await cluster.query(
-      `create extension postgres_fdw; create server there foreign data wrapper postgres_fdw options (host '127.0.0.1', port '${cluster.port}', dbname 'shop');
-       create user mapping for postgres server there options (user 'postgres', password 'x');
-       create foreign table far (w text) server there options (table_name 'items');
-       create materialized view by_server as select * from far;
-       alter server there options (set port '${port}')`,
-      'shop',
-    )
-    try {
-      const { assertions, warnings, rows } = await roundTrip(driverOf(), 'select n::int from by_path')
-      expect([failures(assertions), rows]).toEqual([[], [{ n: 1 }]])
-      expect(warnings).toEqual([expect.stringContaining('public.by_server is empty')])
-      expect(visits).toBe(0)
-    } finally {
-      await cluster.query(
-        'drop server there cascade; drop extension postgres_fdw; drop materialized view by_path; drop function n_items; drop table items',
-        'shop',
-      )
-      elsewhere.close()
-    }
-  })
-
   it('records excluded tables, foreign tables and excluded parts, and the unlogged tables of a physical backup', async () => {
-    await cluster.query('create database omitting')
+    await createDatabase('omitting')
     await cluster.query(
       `create table kept (x int); create table audit (x int); create unlogged table cache (x int);
        create foreign data wrapper nowhere; create server far foreign data wrapper nowhere; create foreign table remote (x int) server far`,
@@ -277,7 +189,7 @@ describe('every shape of a dump proves equal', () => {
     const port = await freePort()
     await cluster.basebackupTo(join(dir, 'data'), ['-R'])
     const replica = openCluster({ dir, address: '127.0.0.1', port })
-    await run({ program: 'cp', args: ['-a', join(dir, 'data'), join(dir, 'socket')] })
+    await postgresFolder(join(dir, 'socket'), 0o755)
     await writeFile(
       join(dir, 'data/postgresql.conf'),
       `${await readFile(join(dir, 'data/postgresql.conf'), 'utf8')}\n${settingsLines({ port: String(port), unix_socket_directories: join(dir, 'socket'), max_standby_streaming_delay: '-1' })}`,
@@ -290,14 +202,92 @@ describe('every shape of a dump proves equal', () => {
         required: false,
         detail: expect.stringContaining('public.fast'),
       })
-      expect((await takePoint(driver, repository, nextRequest())).omissions).toContainEqual(
-        expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }),
-      )
-      const { assertions, rows } = await roundTrip(driver, 'select count(*)::int as n from fast')
+      const { assertions, rows, manifest } = await roundTrip(driver, 'select count(*)::int as n from fast')
+      expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'unavailable', names: ['public.fast'] }))
       expect([failures(assertions), rows]).toEqual([[], [{ n: 0 }]])
     } finally {
       await replica.destroy()
       await cluster.query('drop table fast', 'shop')
     }
+  })
+})
+
+describe('a dump of a database whose name programs read as a pattern or a connection, on a server that is not in UTC', () => {
+  const name = 'host=My.Shop'
+  let restored: Awaited<ReturnType<typeof roundTrip>>
+  let visits = 0
+  const elsewhere = createServer((socket) => {
+    visits += 1
+    socket.destroy()
+  })
+
+  beforeAll(async () => {
+    await new Promise<void>((resolve) => elsewhere.listen(0, '127.0.0.1', resolve))
+    const { port } = elsewhere.address() as AddressInfo
+    await cluster.query(`alter system set timezone to 'Europe/Berlin'`)
+    await cluster.query('select pg_reload_conf()')
+    const partitionsAndInheritance = `create type size as enum ('s', 'm', 'l', 'xl');
+      create table shirts (size size, n int) partition by hash (size);
+      create table shirts_0 partition of shirts for values with (modulus 2, remainder 0);
+      create table shirts_1 partition of shirts for values with (modulus 2, remainder 1);
+      insert into shirts select s, n from unnest(enum_range(null::size)) s, generate_series(1, 100) n;
+      create table things (a int); create table books (pages int) inherits (things); insert into books values (1, 2);
+      alter table things add b float8 default 0.1;
+      create table late (b float8, a int); insert into late values ('nan', 3); alter table late inherit things`
+    const indexThatNeedsRights = `create role counter; create schema tools; grant usage on schema tools to counter;
+      create function tools.flat(t text) returns text language sql immutable as $$select translate($1, 'é', 'e')$$;
+      create function flat(t text) returns text language plpgsql immutable as 'begin return tools.flat(t); end';
+      create table t (i int, n text) partition by range (i); create table t1 partition of t for values from (0) to (50);
+      create table t2 partition of t default; insert into t select i, 'é' || i from generate_series(1, 100) i;
+      create index t_n on t (flat(n)); comment on index t_n is 'search'; alter table t owner to counter;
+      alter table t1 owner to counter; alter table t2 owner to counter`
+    // Servers that are newer than the programs add pg_attver.
+    const momentAndServerNotes = `create table moments (at timestamptz check (at > '2024-07-01 12:00+00'), noted int, mixed int);
+      insert into moments values ('2025-01-01 00:00+00', 1, 1); alter table moments alter mixed set (n_distinct = 5);
+      update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')`
+    const materializedViews = `create table items (w text); insert into items values ('one');
+      create function n_items() returns bigint language sql stable as 'select count(*) from items';
+      create materialized view by_path as select n_items() as n; create extension postgres_fdw;
+      create server there foreign data wrapper postgres_fdw options (host '127.0.0.1', port '${cluster.port}', dbname 'shop');
+      create user mapping for postgres server there options (user 'postgres', password 'x');
+      create foreign table far (id int) server there options (schema_name 'sales', table_name 'orders');
+      create materialized view by_server as select * from far; alter server there options (set port '${port}')`
+    await createDatabase(name)
+    for (const sql of [partitionsAndInheritance, indexThatNeedsRights, momentAndServerNotes, materializedViews])
+      await cluster.query(sql, name)
+    const optionsOf = (column: string) => `(select attoptions from pg_attribute where attname = '${column}') as ${column}`
+    restored = await roundTrip(
+      driverOf({}, cluster.connection(`'${name}'`)),
+      `select (select count(*)::int from shirts) as shirts, (select count(*)::int from t) as indexed, (select n::int from by_path) as by_path,
+         ${optionsOf('mixed')}, ${optionsOf('noted')}`,
+    )
+  })
+  afterAll(async () => {
+    elsewhere.close()
+    await cluster.query('alter system reset timezone')
+    await cluster.query('select pg_reload_conf()')
+  })
+
+  it('proves equal, with tables that inherit and definitions that hold a moment', () => {
+    expect(failures(restored.assertions)).toEqual([])
+  })
+
+  it('has the rows of partitions by the hash of an enum', () => {
+    expect(restored.rows).toMatchObject([{ shirts: 400 }])
+    expect(restored.manifest.content?.tables['public.shirts']?.rows).toBe(400)
+  })
+
+  it('has a partitioned table with an index whose function needs rights that its owner was given', () => {
+    expect(restored.rows).toMatchObject([{ indexed: 100 }])
+  })
+
+  it('has the options of columns, without the notes of the server', () => {
+    expect(restored.rows).toMatchObject([{ mixed: ['n_distinct=5'], noted: null }])
+  })
+
+  it('fills a materialized view that needs a search path; its only warning names one that needs another server', () => {
+    expect(restored.rows).toMatchObject([{ by_path: 1 }])
+    expect(restored.warnings).toEqual([expect.stringContaining('public.by_server is empty')])
+    expect(visits).toBe(0)
   })
 })

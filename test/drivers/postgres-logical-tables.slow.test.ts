@@ -7,24 +7,41 @@ import { pointId } from '../../src/core/ids.ts'
 import type { ArtifactSource } from '../../src/drivers/driver.ts'
 import { storedPieces } from '../../src/drivers/postgres-logical/pieces.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
-import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
+import {
+  closeLogicalCases,
+  cluster,
+  createDatabase,
+  driverOf,
+  openShopCases,
+  repository,
+  restoreAndAsk,
+  root,
+  roundTrip,
+  source,
+} from '../support/logical-cases.ts'
 import { run } from '../../src/process/run.ts'
 import { readAll } from '../../src/storage/store.ts'
 import { commandOf } from '../support/format.ts'
 import { connect } from '../support/session.ts'
 
-const driver = () => driverOf({}, undefined, { cutSizes: { own: 50_000, object: 200_000 } })
+const driver = () => driverOf({}, undefined, { cutSizes: { own: 50_000, object: 250_000 } })
+/** Of `shop` as `beforeAll` leaves it. Its id is of today, so that later recovery points may share its objects. */
+let base: Manifest
 
 beforeAll(async () => {
-  await openLogicalCases()
+  await openShopCases()
   await cluster.query(
     `create table notes as select i as id, repeat(md5(i::text), 4) as note from generate_series(1, 8000) i; alter table notes add primary key (id);
      create role reader; grant select on notes to reader; create policy own on notes to reader using (id > 5); alter table notes enable row level security;
      create table remarks (id int primary key, note int references notes); insert into remarks select i, i from generate_series(1, 100) i;
      create table days (day date, n int) partition by range (day); create table days_1 partition of days for values from ('2026-01-01') to ('2026-02-01');
-     create table days_2 partition of days default; insert into days select '2026-01-20'::date + i, i from generate_series(1, 50) i`,
+     create table days_2 partition of days default; insert into days select '2026-01-20'::date + i, i from generate_series(1, 50) i;
+     create table "order" (note int references notes) partition by list (note); create table "user" partition of "order" default;
+     create table animals (n int); create table cats () inherits (animals); insert into "order" values (1), (2); insert into cats values (1);
+     select lo_from_bytea(4713, convert_to(repeat('in two objects', 20000), 'utf8'))`,
     'shop',
   )
+  base = await takePoint(driver(), repository, { ...nextRequest(), id: pointId(new Date(), 'manual') })
 })
 afterAll(closeLogicalCases)
 
@@ -57,7 +74,7 @@ async function restoreTables(manifest: Manifest, parts: string[], ask: string) {
 
 describe('a dump in pieces', () => {
   it('comes back whole: large tables from several objects, small ones from one that they share', async () => {
-    const { assertions, warnings, manifest, rows } = await roundTrip(driver(), 'select count(*)::int as notes from notes')
+    const { assertions, warnings, manifest, rows } = await restoreAndAsk(driver(), base, 'select count(*)::int as notes from notes')
     expect([failures(assertions), warnings, rows]).toEqual([[], [], [{ notes: 8000 }]])
     const pieces = manifest.artifacts.filter(({ role }) => role === 'archive-data')
     expect(pieces.some(({ blocks = [] }) => blocks.length > 3)).toBe(true)
@@ -65,20 +82,12 @@ describe('a dump in pieces', () => {
   })
 
   it('gives one table back, with its rights, and reads no other', async () => {
-    const manifest = await takePoint(driver(), repository, nextRequest())
     const ask = `select (select count(*)::int from notes) as notes, (select count(*)::int from remarks) as remarks, has_table_privilege('reader', 'notes', 'select') as granted,
       (select count(*)::int from pg_policies where tablename = 'notes') as policies`
-    const { read, warnings, rows } = await restoreTables(manifest, ['public.notes'], ask)
+    const { read, warnings, rows } = await restoreTables(base, ['public.notes'], ask)
     expect([warnings, rows]).toEqual([undefined, [{ notes: 8000, remarks: 0, granted: true, policies: 1 }]])
-    const blocks = manifest.artifacts.flatMap(({ part, blocks = [] }) => (read.has(part) ? blocks : []))
+    const blocks = base.artifacts.flatMap(({ part, blocks = [] }) => (read.has(part) ? blocks : []))
     expect(blocks.filter(({ id }) => id !== undefined)).toHaveLength(1)
-
-    const days = await restoreTables(
-      manifest,
-      ['days', 'remarks'],
-      'select (select count(*)::int from days) as days, (select count(*)::int from remarks) as remarks',
-    )
-    expect([days.warnings, days.rows]).toEqual([undefined, [{ days: 50, remarks: 100 }]])
   })
 
   it('reads only the file of that table from a dump in the directory format', async () => {
@@ -88,7 +97,6 @@ describe('a dump in pieces', () => {
   })
 
   it('stores a table that has not changed only once; after a week it is stored again', async () => {
-    const base = await takePoint(driver(), repository, { ...nextRequest(), id: pointId(new Date(), 'manual') })
     await cluster.query('insert into remarks values (101, 101)', 'shop')
     const keysOf = (manifest: Manifest) => manifest.artifacts.filter(({ role }) => role === 'archive-data').map(({ key }) => key)
     const next = await takePoint(driver(), repository, { ...nextRequest(), base })
@@ -106,7 +114,6 @@ describe('a dump in pieces', () => {
   })
 
   it('is put together by stock tools alone, with what it shares', async () => {
-    const base = await takePoint(driver(), repository, { ...nextRequest(), id: pointId(new Date(), 'manual') })
     const request = { ...nextRequest(), id: pointId(new Date(), 'full'), base }
     const manifest = await takePoint(driver(), repository, request)
     const dir = join(root, 'by-hand')
@@ -118,7 +125,7 @@ describe('a dump in pieces', () => {
     }
     await writeFile(join(cwd, 'manifest.json'), JSON.stringify(manifest))
     await copyFile(repository.identity.file, join(cwd, 'identity.txt'))
-    await cluster.query('create database by_hand')
+    await createDatabase('by_hand')
     const env = { DATABASE: cluster.connection('by_hand') }
     await run({ program: 'bash', args: ['-eu', '-o', 'pipefail', '-c', await commandOf('pieces')], cwd, env })
     expect(await cluster.query('select count(*)::int as notes from notes', 'by_hand')).toEqual([{ notes: 8000 }])
@@ -126,15 +133,11 @@ describe('a dump in pieces', () => {
   })
 
   it('gives all rows of a table whose name is a word of SQL, that has partitions and a foreign key, or that others inherit from', async () => {
-    await cluster.query(
-      `create table "order" (note int references notes) partition by list (note); create table "user" partition of "order" default;
-       create table animals (n int); create table cats () inherits (animals); insert into "order" values (1), (2); insert into cats values (1)`,
-      'shop',
-    )
     const ask = `select (select count(*)::int from "order") as orders, (select count(*)::int from animals) as animals,
-      (select count(*)::int from pg_constraint where conrelid = '"order"'::regclass) as keys`
-    const { rows, warnings } = await restoreTables(await takePoint(driver(), repository, nextRequest()), ['public."order"', 'Animals'], ask)
-    expect([warnings, rows]).toEqual([undefined, [{ orders: 2, animals: 1, keys: 1 }]])
+      (select count(*)::int from pg_constraint where conrelid = '"order"'::regclass) as keys,
+      (select count(*)::int from days) as days, (select count(*)::int from remarks) as remarks`
+    const { rows, warnings } = await restoreTables(base, ['public."order"', 'Animals', 'days', 'remarks'], ask)
+    expect([warnings, rows]).toEqual([undefined, [{ orders: 2, animals: 1, keys: 1, days: 50, remarks: 100 }]])
   })
 
   it.each([
@@ -156,7 +159,7 @@ describe('a dump in pieces', () => {
   })
 
   it('loads large tables frozen, whatever their names, and loses no row of those that cannot be', async () => {
-    await cluster.query('create database frozen')
+    await createDatabase('frozen')
     const quotes = `"${'""'.repeat(63)}"`
     const filling = 'md5(i::text) as note from generate_series(1, 6000) i'
     await cluster.query(
@@ -182,8 +185,7 @@ describe('a dump in pieces', () => {
   })
 
   it('says which table it does not have', async () => {
-    const manifest = await takePoint(driver(), repository, nextRequest())
-    await expect(restoreTables(manifest, ['public.nothing'], 'select 1')).rejects.toMatchObject({
+    await expect(restoreTables(base, ['public.nothing'], 'select 1')).rejects.toMatchObject({
       code: 'INPUT_INVALID',
       message: expect.stringContaining('has no table public.nothing'),
     })

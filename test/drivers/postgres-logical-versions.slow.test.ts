@@ -1,9 +1,17 @@
 /** Dumps of other versions than the one that everything else is tested on. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it, onTestFinished, vi } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
-import { type Cluster, createCluster, POSTGRES_BIN, postgresBin, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createCluster,
+  POSTGRES_BIN,
+  type PostgresVersion,
+  postgresBin,
+  postgresFolder,
+  reachableFolder,
+} from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
 import type { Assertion, Manifest } from '../../src/core/records.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
@@ -11,17 +19,27 @@ import { minorOf } from '../../src/drivers/postgres-common/programs.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { fillShop } from '../support/shop.ts'
+import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 let repository: Repository
 let root: string
+/** The machine's own version. */
+let older: Cluster
 beforeAll(async () => {
   repository = await openRepository()
   root = await reachableFolder('holdfast-versions-')
+  older = await createShop()
 })
 afterAll(async () => {
+  await older?.destroy()
   for (const dir of [repository?.dir, root]) if (dir) await rm(dir, { recursive: true, force: true })
 })
+
+async function createShop(version?: PostgresVersion): Promise<Cluster> {
+  const cluster = await createCluster({ dbname: 'shop', version })
+  await fillShop(cluster, 'shop', FEW_ORDERS)
+  return cluster
+}
 
 const driverOf = (binDir: string | undefined, cluster: Cluster) =>
   createPostgresLogical(
@@ -40,56 +58,43 @@ async function proved(driver: ReturnType<typeof driverOf>, manifest: Manifest): 
   }
 }
 
-describe.each([
-  { version: '15-security', programs: POSTGRES_BIN, what: 'is a minor release ahead of the programs' },
-  { version: 17, programs: postgresBin(17), what: 'is PostgreSQL 17' },
-  { version: 18, programs: postgresBin(18), what: 'is PostgreSQL 18' },
-] as const)('a server that $what', ({ version, programs }) => {
-  it.skipIf(!lookUp(`postgres-${version}`))('is backed up, and its restored copy proves equal', async () => {
-    const cluster = await createCluster({ dbname: 'shop', version })
-    try {
-      await fillShop(cluster, 'shop')
-      const driver = driverOf(programs, cluster)
-      const { findings, versions } = await driver.preflight(contextFor())
-      // The programs of this machine may have the update too.
-      const isBehind = minorOf(versions['pg_dump'] ?? '') < minorOf(versions['postgresql'] ?? '')
-      expect(findings.filter(({ name }) => name === 'minor release')).toMatchObject(
-        isBehind ? [{ ok: false, required: false, next: expect.stringContaining('--only-upgrade postgresql-client-15') }] : [],
-      )
-      const manifest = await takePoint(driver, repository, nextRequest())
-      expect(manifest.content?.tables['sales.orders']?.rows).toBe(5000)
-      expect(manifest.content?.largeObjects.count).toBe(2)
-      expect(failures(await proved(driver, manifest))).toEqual([])
-    } finally {
-      await cluster.destroy()
-    }
+/** Backs up the shop and verifies it. Returns the major version of the pg_dump that was used. */
+async function expectRoundTrip(driver: ReturnType<typeof driverOf>): Promise<number> {
+  const { findings, versions } = await driver.preflight(contextFor())
+  // The programs of this machine may have the update too.
+  const isBehind = minorOf(versions['pg_dump'] ?? '') < minorOf(versions['postgresql'] ?? '')
+  expect(findings.filter(({ name }) => name === 'minor release')).toMatchObject(
+    isBehind ? [{ ok: false, required: false, next: expect.stringContaining('--only-upgrade postgresql-client-15') }] : [],
+  )
+  const manifest = await takePoint(driver, repository, nextRequest())
+  expect(manifest.content?.tables['sales.orders']?.rows).toBe(FEW_ORDERS)
+  expect(manifest.content?.largeObjects.count).toBe(2)
+  const assertions = await proved(driver, manifest)
+  expect(failures(assertions)).toEqual([])
+  // Of another version they would be printed otherwise.
+  expect(assertions.map(({ name }) => name)).not.toContain('definitions (not compared)')
+  return Number.parseInt(manifest.versions['pg_dump'] ?? '', 10)
+}
+
+for (const { version, what } of [
+  { version: '15-security', what: 'is a minor release ahead of the programs' },
+  { version: 18, what: 'is PostgreSQL 18' },
+] as const)
+  it.skipIf(!lookUp(`postgres-${version}`))(`a server that ${what} is backed up, and its restored copy proves equal`, async () => {
+    const cluster = await createShop(version)
+    onTestFinished(() => cluster.destroy())
+    await expectRoundTrip(driverOf(version === 18 ? cluster.binDir : POSTGRES_BIN, cluster))
   })
-})
 
 it.skipIf(!lookUp('postgres-17'))(
   'nobody names the programs: each server is backed up and verified with those of its version',
   async () => {
-    const path = process.env['PATH']
-    process.env['PATH'] = `${postgresBin(17)}:${path}`
-    try {
-      for (const version of [undefined, 17] as const) {
-        const cluster = await createCluster({ dbname: 'shop', version })
-        try {
-          await cluster.query('create table orders as select generate_series(1, 100) as id', 'shop')
-          const driver = driverOf(undefined, cluster)
-          const manifest = await takePoint(driver, repository, nextRequest())
-          expect(Number.parseInt(manifest.versions['pg_dump'] ?? '', 10)).toBe(version ?? 15)
-          const assertions = await proved(driver, manifest)
-          expect(failures(assertions)).toEqual([])
-          // Of another version they would be printed otherwise.
-          expect(assertions.map(({ name }) => name)).not.toContain('definitions (not compared)')
-        } finally {
-          await cluster.destroy()
-        }
-      }
-    } finally {
-      process.env['PATH'] = path
-    }
+    vi.stubEnv('PATH', `${postgresBin(17)}:${process.env['PATH']}`)
+    onTestFinished(() => void vi.unstubAllEnvs())
+    const newer = await createShop(17)
+    onTestFinished(() => newer.destroy())
+    expect(await expectRoundTrip(driverOf(undefined, older))).toBe(15)
+    expect(await expectRoundTrip(driverOf(undefined, newer))).toBe(17)
   },
 )
 
@@ -139,29 +144,17 @@ it.skipIf(!lookUp('postgres-17'))(
   },
 )
 
-it.skipIf(!lookUp('postgres-18'))('an older server takes back what newer programs have dumped, in place too', async () => {
-  const cluster = await createCluster({ dbname: 'shop' })
-  try {
-    await fillShop(cluster, 'shop')
-    await takeAndReplace(driverOf(postgresBin(18), cluster))
-    expect(await cluster.query('select count(*)::int as n from sales.orders', 'shop')).toEqual([{ n: 5000 }])
-  } finally {
-    await cluster.destroy()
-  }
-})
-
 it.skipIf(!lookUp('postgres-18'))(
   'a point of PostgreSQL 15 that is restored on 18 proves equal, but for how definitions are printed',
   async () => {
-    const cluster = await createCluster({ dbname: 'shop' })
-    try {
-      await fillShop(cluster, 'shop')
-      const manifest = await takePoint(driverOf(POSTGRES_BIN, cluster), repository, nextRequest())
-      const assertions = await proved(driverOf(postgresBin(18), cluster), manifest)
-      expect(failures(assertions)).toEqual([])
-      expect(assertions.map(({ name }) => name)).toContain('definitions (not compared)')
-    } finally {
-      await cluster.destroy()
-    }
+    const manifest = await takePoint(driverOf(POSTGRES_BIN, older), repository, nextRequest())
+    const assertions = await proved(driverOf(postgresBin(18), older), manifest)
+    expect(failures(assertions)).toEqual([])
+    expect(assertions.map(({ name }) => name)).toContain('definitions (not compared)')
   },
 )
+
+it.skipIf(!lookUp('postgres-18'))('an older server takes back what newer programs have dumped, in place too', async () => {
+  await takeAndReplace(driverOf(postgresBin(18), older))
+  expect(await older.query('select count(*)::int as n from sales.orders', 'shop')).toEqual([{ n: FEW_ORDERS }])
+})

@@ -1,17 +1,19 @@
 import { mkdtemp, chmod, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema.ts'
 import type { Target } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
-import { fillShop } from '../support/shop.ts'
+import { lingeringSessions } from '../support/lingering-sessions.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
+import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
-  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN, ...more })
+  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
 
 async function ask(connection: string, sql: string): Promise<Record<string, unknown>[]> {
   const client = await connect(connection)
@@ -30,7 +32,7 @@ const on =
 
 async function openHarness(): Promise<DriverHarness> {
   const cluster: Cluster = await createCluster({ dbname: 'shop' })
-  await fillShop(cluster, 'shop')
+  await fillShop(cluster, 'shop', FEW_ORDERS)
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   await chmod(scratchRoot, 0o755)
   return {
@@ -45,12 +47,7 @@ async function openHarness(): Promise<DriverHarness> {
           await cluster.query('select relname, relkind from pg_class order by 1, 2', 'shop'),
         ].slice(0, 2),
       ),
-    leftovers: async () =>
-      (
-        await cluster.query(
-          "select application_name || ': ' || query as left from pg_stat_activity where application_name like 'holdfast%'",
-        )
-      ).map(({ left }) => String(left)),
+    leftovers: () => lingeringSessions(cluster),
     alive: async (dir) => (await processesIn(dir)).length > 0,
     assertions: {
       holds: { name: 'true', sql: 'select count(*) > 0 from sales.orders' },
@@ -100,7 +97,7 @@ async function openHarness(): Promise<DriverHarness> {
       {
         name: 'one altered sequence',
         change: on("select setval('sales.orders_id_seq', 1)"),
-        undo: on("select setval('sales.orders_id_seq', 5000)"),
+        undo: on(`select setval('sales.orders_id_seq', ${FEW_ORDERS})`),
         red: /^sequence sales\.orders_id_seq$/,
       },
       {

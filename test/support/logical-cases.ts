@@ -2,25 +2,41 @@
 import { chmod, mkdir, mkdtemp, readdir, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, type ClusterOptions, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema.ts'
-import { connect } from './session.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import type { SourceDriver } from '../../src/drivers/driver.ts'
+import { withClient } from './session.ts'
 import { createPostgresLogical, type LogicalTuning } from '../../src/drivers/postgres-logical/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { fillShop } from './shop.ts'
+import { CACHED_INITDB_BIN } from './postgres-programs.ts'
+import { FEW_ORDERS, fillShop } from './shop.ts'
 
 export let cluster: Cluster
 export let repository: Repository
 /** Restored copies go below it. */
 export let root: string
 
-export async function openLogicalCases(): Promise<void> {
-  cluster = await createCluster({ dbname: 'shop' })
-  await fillShop(cluster, 'shop')
+/** Starts a cluster, by default without user databases. */
+export async function openLogicalCases(options: ClusterOptions = {}): Promise<void> {
+  cluster = await createCluster({ ...options, settings: { autovacuum: 'off', ...options.settings } })
   repository = await openRepository()
   root = await mkdtemp(join(tmpdir(), 'holdfast-cases-'))
   await chmod(root, 0o755)
+}
+
+/** Like `openLogicalCases`, with the database `shop`. */
+export async function openShopCases(): Promise<void> {
+  await openLogicalCases()
+  await createDatabase('shop')
+  await fillShop(cluster, 'shop', FEW_ORDERS)
+}
+
+/** Creates a database and runs `sql` in it. FILE_COPY keeps the copied template out of the WAL. */
+export async function createDatabase(name: string, sql?: string): Promise<void> {
+  await cluster.query(`create database "${name}" strategy file_copy`)
+  if (sql) await cluster.query(sql, name)
 }
 
 export async function closeLogicalCases(): Promise<void> {
@@ -29,9 +45,9 @@ export async function closeLogicalCases(): Promise<void> {
 }
 
 export const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
-  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN, ...more })
+  logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
 export const driverOf = (more: Partial<LogicalSourceConfig> = {}, connection = cluster.connection('shop'), tuning: LogicalTuning = {}) =>
-  createPostgresLogical(configOf(more), connection, { lockWaitMs: 1_000, ...tuning })
+  createPostgresLogical(configOf(more), connection, tuning)
 export const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
 export const sessions = async () =>
   (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(({ query }) => query)
@@ -53,19 +69,20 @@ export async function programsWith(first: string): Promise<string> {
   return binDir
 }
 
-/** A point, restored, proved in full; gives what the restored database answers. */
-export async function roundTrip(driver: ReturnType<typeof driverOf>, ask = 'select 1 as one', work: () => Promise<void> = async () => {}) {
-  const request = nextRequest()
-  const [manifest] = await Promise.all([takePoint(driver, repository, request), work()])
-  const dir = join(root, request.id)
+/** Restores a recovery point, verifies it in full unless `verify` is false, and runs the query `ask` in the restored database. */
+export async function restoreAndAsk(driver: SourceDriver, manifest: Manifest, ask = 'select 1 as one', { verify = true } = {}) {
+  const dir = join(root, manifest.id)
   try {
     const { target, warnings = [] } = await driver.restore(contextFor(), manifest, source(), { dir })
-    const assertions = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
-    const client = await connect(target.connection)
-    const { rows } = await client.query(ask)
-    await client.end()
-    return { manifest, assertions, warnings, rows: rows as Record<string, unknown>[], keys: await stored(request.id) }
+    const assertions = verify ? await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }) : []
+    const { rows } = await withClient(target.connection, {}, (client) => client.query<Record<string, unknown>>(ask))
+    return { manifest, assertions, warnings, rows, keys: await stored(manifest.id) }
   } finally {
     await driver.destroy({ dir })
   }
+}
+
+/** Takes a recovery point and passes it to `restoreAndAsk`. */
+export async function roundTrip(driver: SourceDriver, ask?: string, options?: { verify: boolean }) {
+  return restoreAndAsk(driver, await takePoint(driver, repository, nextRequest()), ask, options)
 }

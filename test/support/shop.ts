@@ -1,7 +1,11 @@
 /** A small database with one of everything that a dump has to carry. */
 import type { Cluster } from '../../scripts/toolbox/postgres.ts'
 
-export async function fillShop(cluster: Cluster, database: string): Promise<void> {
+/** For tests that need the kinds of objects, not their volume. */
+export const FEW_ORDERS = 100
+
+/** Per order there are 1.6 order lines, and 400 bytes of the large object 4711. */
+export async function fillShop(cluster: Cluster, database: string, orders = 5000): Promise<void> {
   await cluster.query(
     `do $$ begin if not exists (select from pg_roles where rolname = 'clerk') then create role clerk login; end if; end $$`,
   )
@@ -22,11 +26,11 @@ export async function fillShop(cluster: Cluster, database: string): Promise<void
     insert into sales.orders (state, note, total, kind, made, ratio, doc, raw, span)
       select (array['open', 'paid', 'sent'])[1 + i % 3]::sales.state, md5(i::text), i / 7.0, case when i % 2 = 0 then 'retail' else 'bulk' end,
         timestamptz '2024-01-01 00:00+00' + i * interval '37 minutes', sqrt(i), jsonb_build_object('i', i, 'x', md5(i::text)), decode(md5(i::text), 'hex'), i * interval '1 hour'
-      from generate_series(1, 5000) i;
+      from generate_series(1, ${orders}) i;
     create index orders_note on sales.orders (note);
     alter table sales.orders owner to clerk;
     create table sales.lines (order_id int not null references sales.orders, line int, price numeric, primary key (order_id, line));
-    insert into sales.lines select 1 + i % 5000, i, i * 1.25 from generate_series(1, 8000) i;
+    insert into sales.lines select 1 + i % ${orders}, i, i * 1.25 from generate_series(1, ${orders} * 8 / 5) i;
     create table sales.events (id int, at date not null, what text) partition by range (at);
     create table sales.events_2024 partition of sales.events for values from ('2024-01-01') to ('2025-01-01');
     create table sales.events_rest partition of sales.events default;
@@ -44,7 +48,7 @@ export async function fillShop(cluster: Cluster, database: string): Promise<void
     create policy own on sales.lines for select to clerk using (price > 0);
     grant select on all tables in schema sales to clerk;
     create publication orders for table sales.orders;
-    select lo_from_bytea(4711, convert_to(repeat('abcdefghij', 200000), 'utf8'));
+    select lo_from_bytea(4711, convert_to(repeat('abcdefghij', ${orders * 40}), 'utf8'));
     select lo_from_bytea(4712, '');
   `,
     database,
