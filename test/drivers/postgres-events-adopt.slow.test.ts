@@ -7,6 +7,7 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { pgEnvironment } from '../../src/drivers/postgres-common/connect.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
@@ -32,7 +33,7 @@ afterAll(async () => {
   for (const dir of [repository?.dir, root]) if (dir) await rm(dir, { recursive: true, force: true })
 })
 
-const driver = () => createPostgresEvents(eventsConfig({ scratchDir: root }), cluster.connection('nexus'))
+const driver = () => createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
 const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
 async function dump(folder: string, name: string, args: string[], database = 'nexus'): Promise<void> {
   await mkdir(join(root, folder), { recursive: true })

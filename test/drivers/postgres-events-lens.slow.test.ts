@@ -6,8 +6,9 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, eventStoreContents, fillEventStore, project, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { LiveRestore } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -17,8 +18,10 @@ import { setTraps, sprungIn } from '../support/traps.ts'
 type Mode = 'empty' | 'replace' | 'upsert'
 let cluster: Cluster
 let repository: Repository
-let driver: SourceDriver
 let live: LiveRestore
+/** Of the store that each test begins with. */
+let original: Manifest
+/** The recovery point that `load` reads. A test may change or replace it. */
 let manifest: Manifest
 const contents = () => eventStoreContents(cluster, 'nexus')
 const run = (sql: string) => cluster.query(sql, 'nexus')
@@ -38,22 +41,33 @@ async function swap(parts: string[], mode: Mode) {
   return live.swap(manifest, await live.fingerprint(), undefined, { context: contextFor(), source, dir: tmpdir(), choice: { parts, mode } })
 }
 
+const driverOf = (more: object) =>
+  createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN, ...more }), cluster.connection('nexus'), { settleMs: 50 })
+
+async function resetStore(): Promise<void> {
+  await cluster.query('drop database if exists nexus with (force)')
+  await cluster.query('create database nexus template seed strategy file_copy')
+}
+
 beforeAll(async () => {
-  cluster = await createCluster()
+  cluster = await createCluster({ dbname: 'seed', settings: { autovacuum: 'off' } })
   repository = await openRepository()
+  await fillEventStore(cluster, 'seed', 30)
+  await cluster.query(
+    `create function lens_rel.stamp() returns trigger language plpgsql as $f$ begin new.title := 'stamped'; return new; end $f$;
+     create trigger stamp before insert or update on lens_rel.note for each row execute function lens_rel.stamp();
+     alter table lens_rel.note enable always trigger stamp;
+     insert into lens_rel.note_tag select world_id, note_id, E'odd \\\\. \\ttab\\nline' from lens_rel.note limit 1`,
+    'seed',
+  )
+  await resetStore()
+  const driver = driverOf({ parts: ['database', 'eventlog', 'watermarks', 'lenses'] })
+  live = driver.live as LiveRestore
+  original = await takePoint(driver, repository, nextRequest())
 })
 beforeEach(async () => {
-  await cluster.query('drop database if exists nexus with (force)')
-  await cluster.query('create database nexus')
-  await fillEventStore(cluster, 'nexus', 30)
-  await run(`
-    create function lens_rel.stamp() returns trigger language plpgsql as $f$ begin new.title := 'stamped'; return new; end $f$;
-    create trigger stamp before insert or update on lens_rel.note for each row execute function lens_rel.stamp();
-    alter table lens_rel.note enable always trigger stamp;
-    insert into lens_rel.note_tag select world_id, note_id, E'odd \\\\. \\ttab\\nline' from lens_rel.note limit 1`)
-  driver = createPostgresEvents(eventsConfig(), cluster.connection('nexus'), { settleMs: 50 })
-  live = driver.live as LiveRestore
-  manifest = await takePoint(driver, repository, nextRequest())
+  await resetStore()
+  manifest = structuredClone(original)
 })
 afterAll(async () => {
   await cluster?.destroy()
@@ -181,6 +195,7 @@ describe('a lens from its part', () => {
         `insert into event_core.event_log (world_id, event_id, kind, envelope, occurred_at, payload_hash) values ('${WORLDS[0]}', gen_random_uuid(), 'late', '{}', now(), 'x')`,
       )
       await appendEvents(cluster, 'nexus', 4)
+      const driver = driverOf({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_emo: { projector: 'emo' } } })
       manifest = await takePoint(driver, repository, nextRequest())
       await late.query('commit')
     } finally {
@@ -195,6 +210,11 @@ describe('a lens from its part', () => {
 
 it('an event store whose owner put functions, operators and views of their own in the way is taken, cut and filled without them', async () => {
   await setTraps(cluster, 'nexus')
+  // One part of each kind that this driver adds to a dump.
+  const driver = driverOf({
+    parts: ['database', 'globals', 'eventlog', 'watermarks', 'lenses'],
+    lenses: { lens_rel: { projector: 'rel' } },
+  })
   expect((await driver.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
   manifest = await takePoint(driver, repository, nextRequest())
   await load(['lens_rel'], 'upsert')

@@ -5,8 +5,10 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, project, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import type { Manifest } from '../../src/core/records.ts'
 import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { planRecovery } from '../../src/drivers/postgres-physical/window.ts'
 import { createSource } from '../../src/pipeline/read.ts'
@@ -18,35 +20,43 @@ let repository: Repository
 let root: string
 let driver: SourceDriver
 let live: LiveRestore
+/** Of the store that each test begins with. */
+let manifest: Manifest
 const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
 const connection = () => cluster.connection('nexus')
 const point = () => takePoint(driver, repository, nextRequest())
 
+async function resetStore(): Promise<void> {
+  for (const { name } of await cluster.query(`select datname as name from pg_database where datname ~ 'nexus'`))
+    await cluster.query(`drop database "${String(name)}" with (force)`)
+  await cluster.query('create database nexus template seed strategy file_copy')
+}
+
 beforeAll(async () => {
-  cluster = await createCluster()
+  cluster = await createCluster({ settings: { autovacuum: 'off' } })
   repository = await openRepository()
   root = await mkdtemp(join(tmpdir(), 'hfe-'))
   await chmod(root, 0o755)
-})
-beforeEach(async () => {
-  for (const { name } of await cluster.query(`select datname as name from pg_database where datname ~ 'nexus'`))
-    await cluster.query(`drop database "${String(name)}" with (force)`)
-  await cluster.query('create database nexus')
-  await fillEventStore(cluster, 'nexus', 30)
+  await cluster.query('create database seed')
+  await fillEventStore(cluster, 'seed', 30)
+  // A projector that is behind, and one whose contents are elsewhere.
+  await cluster.query(
+    `delete from lens_sem.embedding where entity_id > 10;
+     update event_core.projector_watermarks set last_processed_seq = 10 where projector_name = 'sem'`,
+    'seed',
+  )
   const lenses = {
     lens_rel: { projector: 'rel', projection: 'rel-lens' },
     lens_sem: { projector: 'sem' },
     lens_graph: { projector: 'graph' },
   }
-  driver = createPostgresEvents(eventsConfig({ lenses }), connection(), { settleMs: 50 })
+  const config = eventsConfig({ lenses, binDir: CACHED_INITDB_BIN, parts: ['database', 'globals'] })
+  driver = createPostgresEvents(config, connection(), { settleMs: 50 })
   live = driver.live as LiveRestore
-  // A projector that is behind, and one whose contents are elsewhere.
-  await cluster.query(
-    `delete from lens_sem.embedding where entity_id > 10;
-     update event_core.projector_watermarks set last_processed_seq = 10 where projector_name = 'sem'`,
-    'nexus',
-  )
+  await resetStore()
+  manifest = await point()
 })
+beforeEach(resetStore)
 afterAll(async () => {
   await cluster?.destroy()
   if (repository) await rm(repository.dir, { recursive: true, force: true })
@@ -77,7 +87,6 @@ const AT_20 = {
 
 describe('a copy at an event', () => {
   it('ends there with outbox and watermarks; a lens that has seen more is empty, one that has not is as it was', async () => {
-    const manifest = await point()
     const dir = join(root, 'copy')
     const { target, stoppedAt, notes } = await driver.restore(contextFor(), manifest, source(), { dir, to: { sequence: 20 } })
     try {
@@ -138,9 +147,8 @@ describe('a copy at an event', () => {
 
   it('is refused where something else refers to events that would go', async () => {
     await cluster.query('create table dead (seq bigint references event_core.event_log); insert into dead values (25)', 'nexus')
-    const manifest = await point()
     const dir = join(root, 'refer')
-    await expect(driver.restore(contextFor(), manifest, source(), { dir, to: { sequence: 20 } })).rejects.toMatchObject({
+    await expect(driver.restore(contextFor(), await point(), source(), { dir, to: { sequence: 20 } })).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
       message: expect.stringContaining('on table "dead"'),
     })
@@ -149,7 +157,6 @@ describe('a copy at an event', () => {
 
 describe('in the place of the live one', () => {
   it('the store ends at the event, what it was is kept, and the next event has a new number', async () => {
-    const manifest = await point()
     await appendEvents(cluster, 'nexus', 5)
     const choice = { toSequence: 20 }
     const confirm = await live.fingerprint()
@@ -172,7 +179,6 @@ describe('in the place of the live one', () => {
   })
 
   it('is refused before anything is touched where the event is not settled, or the choice means nothing', async () => {
-    const manifest = await point()
     const confirm = await live.fingerprint()
     await expect(live.check(manifest, confirm, { toSequence: 31 })).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
     await expect(live.check(manifest, confirm, { mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })

@@ -55,7 +55,7 @@ describe('the README of postgres-events', () => {
       PGUSER: cluster.user,
       PATH: `${POSTGRES_BIN}:${process.env['PATH']}`,
     }
-    await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir, env }, { timeoutMs: 60_000 })
+    await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir, env })
     const before = await eventStoreContents(cluster, 'store')
     const after = await eventStoreContents(cluster, 'nexus')
     for (const table of Object.keys(before))

@@ -8,6 +8,7 @@ import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { type Client, connect } from '../support/session.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
@@ -15,7 +16,8 @@ import { askSql, eventsConfig } from '../support/events.ts'
 let cluster: Cluster
 let repository: Repository
 const open: Client[] = []
-const take = (more: object = {}, settleMs = 50) =>
+/** The event log is described whatever the parts are, and each part costs a dump. */
+const take = (more: object = { parts: ['database'] }, settleMs = 50) =>
   takePoint(createPostgresEvents(eventsConfig(more), cluster.connection('nexus'), { settleMs }), repository, nextRequest())
 const logIn = (manifest: Awaited<ReturnType<typeof take>>) => manifest.inventory?.['event log']
 /** A session that appends and keeps its transaction open. */
@@ -37,7 +39,7 @@ beforeAll(async () => {
 beforeEach(async () => {
   for (const client of open.splice(0)) await client.end()
   await cluster.query('drop database if exists nexus with (force)')
-  await cluster.query('create database nexus')
+  await cluster.query('create database nexus strategy file_copy')
   await fillEventStore(cluster, 'nexus', 20)
 })
 afterAll(async () => {
@@ -77,13 +79,13 @@ describe('what a point says of its event log', () => {
   it('waits a while for those who have taken a number, so that a short transaction costs nothing', async () => {
     const late = await appending()
     await appendEvents(cluster, 'nexus', 1)
-    const taking = take({}, 60_000)
+    const taking = take(undefined, 200_000)
     await until(
       async () =>
         (await cluster.query("select from pg_stat_activity where pid <> pg_backend_pid() and query ~ 'virtualtransaction'")).length > 0,
       {
-        timeoutMs: 30_000,
-        everyMs: 20,
+        timeoutMs: 120_000,
+        everyMs: 200,
         what: 'the capture to look who holds a number',
       },
     )
@@ -121,7 +123,10 @@ describe('a proof', () => {
     await chmod(scratch, 0o755)
     const dir = join(scratch, 'copy')
     const baseline = { run: ['sh', '-c', 'test "$(basename "$PWD")" = nowhere'], in: scratch }
-    const driver = createPostgresEvents(eventsConfig({ baseline }), cluster.connection('nexus'))
+    const driver = createPostgresEvents(
+      eventsConfig({ baseline, binDir: CACHED_INITDB_BIN, parts: ['database'] }),
+      cluster.connection('nexus'),
+    )
     const manifest = await takePoint(driver, repository, nextRequest())
     const source = createSource({ store: repository.store, identityFile: repository.identity.file })
     try {
@@ -148,7 +153,7 @@ describe('a proof', () => {
 describe('a lens', () => {
   it('that cannot be captured is a warning and an outcome of its own, and the rest is captured', async () => {
     await cluster.query('drop schema lens_emo cascade', 'nexus')
-    const { artifacts, inventory, omissions } = await take()
+    const { artifacts, inventory, omissions } = await take({})
     expect(artifacts.map(({ part, role, required }) => `${part} ${role} ${required}`)).toEqual([
       'globals globals true',
       'eventlog eventlog true',

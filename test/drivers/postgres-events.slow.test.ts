@@ -5,9 +5,11 @@ import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Target } from '../../src/drivers/driver.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
+import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
+import { lingeringSessions } from '../support/lingering-sessions.ts'
 
 const on =
   (sql: string) =>
@@ -21,11 +23,10 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = await mkdtemp(join(tmpdir(), 'hfe-'))
   await chmod(scratchRoot, 0o755)
   return {
-    driver: createPostgresEvents(eventsConfig(), cluster.connection('nexus')),
+    driver: createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN }), cluster.connection('nexus')),
     scratchRoot,
     state: async () => JSON.stringify(await eventStoreContents(cluster, 'nexus')),
-    leftovers: async () =>
-      (await cluster.query(`select query from pg_stat_activity where application_name like 'holdfast%'`)).map(({ query }) => String(query)),
+    leftovers: () => lingeringSessions(cluster),
     alive: async (dir) => (await processesIn(dir)).length > 0,
     assertions: {
       holds: {
