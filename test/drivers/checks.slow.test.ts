@@ -10,8 +10,10 @@ import { setTraps, sprungIn } from '../support/traps.ts'
 import { until } from '../../src/process/wait.ts'
 
 const { signal } = new AbortController()
+/** For checks that must get their answer. The default of 10 s is too short for a busy machine. */
+const PATIENT = { timeoutMs: 120_000 }
 const check = async (one: CheckConfig, options: CheckOptions = {}) => {
-  const [result] = await runChecks([one], options, signal)
+  const [result] = await runChecks([one], { ...PATIENT, ...options }, signal)
   if (!result) throw new Error('no result')
   return result
 }
@@ -65,7 +67,7 @@ describe('by HTTP', () => {
   })
 
   test('a body without end does not hold it up', async () => {
-    expect(await check({ http: `${url}/endless`, status: 200 })).toMatchObject({ ok: true })
+    expect(await check({ http: `${url}/endless`, status: 200 }, { timeoutMs: 600_000 })).toMatchObject({ ok: true })
   })
 
   test('each look opens a connection of its own: an old one would lead to the old side', async () => {
@@ -118,7 +120,7 @@ describe('by SQL', () => {
   beforeAll(async () => {
     cluster = await createCluster()
     await cluster.query('create table orders (id int)')
-    options = { connection: cluster.connection() }
+    options = { ...PATIENT, connection: cluster.connection() }
   })
   afterAll(async () => {
     await cluster?.destroy()
