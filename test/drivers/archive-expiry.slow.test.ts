@@ -1,6 +1,6 @@
 /**
  * WAL that expires before the recoverable window, on a real cluster and real pgBackRest: what is restorable stays so. Its
- * segments have 64 MB instead of the usual 16.
+ * segments have 1 MB instead of the usual 16.
  */
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -21,7 +21,7 @@ interface Moment {
 }
 
 const WINDOW = '60s'
-const SEGMENT_BYTES = 64 * 1024 * 1024
+const SEGMENT_BYTES = 1024 * 1024
 let source: PhysicalSource
 /** Kept for years, on a full one; the one that the window begins with; and the newest. */
 const points: Record<'old' | 'oldIncremental' | 'base' | 'newest', Manifest> = {} as never
@@ -56,11 +56,11 @@ async function moment(): Promise<Moment> {
 /** Until the clock has left the second that it is in: times of backups and of an archive are whole seconds. */
 async function nextSecond(): Promise<void> {
   const before = Math.floor(Date.now() / 1000)
-  await until(() => Math.floor(Date.now() / 1000) > before + 1, { timeoutMs: 10_000, what: 'the next second' })
+  await until(() => Math.floor(Date.now() / 1000) > before + 1, { timeoutMs: 60_000, what: 'the next second' })
 }
 
 beforeAll(async () => {
-  source = await createPhysicalSource({ initdb: ['--wal-segsize=64'] })
+  source = await createPhysicalSource({ initdb: ['--wal-segsize=1'] })
   await source.cluster.query('create table orders (id bigserial primary key, note text not null)')
   await write(1)
   points.old = await source.take('20250101_020000_full', 'full')

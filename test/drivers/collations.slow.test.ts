@@ -2,12 +2,13 @@
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { logicalSource } from '../../src/config/schema.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
+import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
 
 let source: PhysicalSource
 beforeAll(async () => {
-  source = await createPhysicalSource()
-  await source.cluster.query(`create database german template template0 locale_provider icu icu_locale 'de'`)
+  source = await createPhysicalSource({ keepTemplates: true })
+  await source.cluster.query(`create database german template template0 locale_provider icu icu_locale 'de' strategy file_copy`)
+  await dropTemplates(source.cluster)
   await source.cluster.query(
     `create collation swedish (provider = icu, locale = 'sv'); create table names (name text collate swedish primary key);
      update pg_collation set collversion = '1.1' where collname = 'swedish'; update pg_database set datcollversion = '1.2' where datname = 'german'`,

@@ -19,7 +19,7 @@ afterAll(() => source?.destroy())
 const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
 
 test('contents are read, on both sides, without running a function that the owner of the database put there', async () => {
-  await source.cluster.query('create database trapped')
+  await source.cluster.query('create database trapped template postgres strategy file_copy')
   await setTraps(source.cluster, 'trapped')
   await lockOut(source.cluster, 'trapped')
   const driver = createPostgresPhysical(source.config, source.cluster.connection('trapped'))

@@ -50,12 +50,19 @@ const proved = (source: BasebackupSource, manifest: Manifest) =>
 describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log', () => {
   let source: BasebackupSource
   let full: Manifest
+  let second: Manifest
+  /** Builds on `second`, which builds on `full`. */
+  let third: Manifest
   beforeAll(async () => {
-    source = await createBasebackupSource(17, { summarize_wal: 'on', archive_timeout: '300' })
+    source = await createBasebackupSource({ version: 17, settings: { summarize_wal: 'on', archive_timeout: '300' } })
     await source.cluster.query(`create table orders (id bigserial primary key, note text not null);
-      insert into orders (note) select md5(n::text) from generate_series(1, 100000) n; create table visits (at timestamptz)`)
+      insert into orders (note) select md5(n::text) from generate_series(1, 1000) n; create table visits (at timestamptz)`)
     full = await source.take('full')
-  }, 180_000)
+    await source.cluster.query('update orders set note = upper(note) where id <= 100')
+    second = await source.take('incremental', full)
+    await source.cluster.query('delete from orders where id = 7')
+    third = await source.take('incremental', second)
+  })
   afterAll(async () => {
     await source?.destroy()
   })
@@ -66,9 +73,12 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
     expect(findings.map(({ name }) => name)).toContain('extensions')
   })
 
-  it('a full backup proves equal down to pages and indexes', async () => {
+  it('a full backup proves equal down to pages and indexes, also when the archive has lost its log', async () => {
     expect(full.warnings).toEqual([])
-    const assertions = await proved(source, full)
+    const archive = join(source.store, 'holdfast/wal/v1/shop')
+    expect(await readdir(archive)).not.toEqual([])
+    await rename(archive, `${archive}-away`)
+    const assertions = await proved(source, full).finally(() => rename(`${archive}-away`, archive))
     expect(failures(assertions)).toEqual([])
     expect(assertions.map(({ name }) => name)).toEqual(
       expect.arrayContaining(['restore point', 'table public.orders', 'amcheck', 'page checksums']),
@@ -76,10 +86,6 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
   })
 
   it('an incremental backup stores only what has changed, and proves equal', async () => {
-    await source.cluster.query('update orders set note = upper(note) where id <= 100')
-    const second = await source.take('incremental', full)
-    await source.cluster.query('delete from orders where id = 7')
-    const third = await source.take('incremental', second)
     expect([second.warnings, third.warnings]).toEqual([[], []])
     expect(third.artifacts.filter(({ role }) => role === 'files').map(({ part }) => part)).toEqual([
       'base.tar',
@@ -109,19 +115,8 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
     expect(await source.driver.window?.()).toMatchObject({ windows: [{ timeline: 1 }], gaps: [] })
   })
 
-  it('a recovery point is restored also when the archive has lost its log', async () => {
-    const archive = join(source.store, 'holdfast/wal/v1/shop')
-    expect(await readdir(archive)).not.toEqual([])
-    await rename(archive, `${archive}-away`)
-    try {
-      expect(failures(await proved(source, full))).toEqual([])
-    } finally {
-      await rename(`${archive}-away`, archive)
-    }
-  })
-
   it('restore --offline prints commands that make a whole data directory', async () => {
-    for (const point of [full, await source.take('incremental', full)]) {
+    for (const point of [full, second]) {
       const into = join(source.root, `offline ${point.id}`)
       const { next } = await restoreFiles(point, source.artifacts, { into, onProgress: () => {} })
       const env = { PATH: [source.cluster.binDir, process.env['PATH']].join(delimiter) }
@@ -132,11 +127,10 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
 
   it('stock tools restore it, as FORMAT.md says', async () => {
     const folder = join(source.root, 'by-hand')
-    const incremental = await source.take('incremental', full)
-    await writeStored(source, incremental, folder)
+    await writeStored(source, second, folder)
     const as = {
       user: OS_USER,
-      cwd: join(folder, incremental.id),
+      cwd: join(folder, second.id),
       env: { PATH: [source.cluster.binDir, process.env['PATH']].join(delimiter) },
     }
     await run({ program: 'chown', args: ['-R', OS_USER ?? '', folder] })
@@ -156,21 +150,22 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
       await server.destroy()
     }
   })
-})
 
-describe('a server that cannot take incremental backups', () => {
-  it('takes full ones, and says so', async () => {
-    const source = await createBasebackupSource()
-    try {
-      await source.cluster.query('create table orders as select generate_series(1, 100) as id')
-      const full = await source.take('full')
-      const second = await source.take('incremental', full)
-      expect(second.warnings.join()).toMatch(/^a full backup was taken instead of incremental: /)
-      expect(second.artifacts.filter(({ role }) => role === 'files')).toHaveLength(1)
-      expect(failures(await proved(source, second))).toEqual([])
-    } finally {
-      await source.destroy()
-    }
+  // Last: it moves the cluster to a new timeline.
+  it('a restore in place goes on to the end of the log, and archives from there', async () => {
+    await source.cluster.query('create table late as select generate_series(1, 150) as id')
+    const { live } = source.driver
+    if (!live) throw new Error('the source has a place')
+    const confirm = await live.fingerprint()
+    const [context, choice, dir] = [contextFor(), { to: 'latest' }, source.scratch()]
+    await live.check(full, confirm, choice)
+    const made = await live.restoreAside(context, full, source.artifacts, { dir, choice })
+    // Written after the copy was made: only the log has it.
+    await source.cluster.query('insert into late select generate_series(151, 200)')
+    const swapped = await live.swap(full, confirm, made.oid, { context, source: source.artifacts, dir, choice })
+    expect(swapped.warnings).toBeUndefined()
+    expect(await source.cluster.query('select count(*)::int as rows from late')).toEqual([{ rows: 200 }])
+    await source.cluster.query('insert into late values (201)')
   })
 })
 
@@ -191,11 +186,18 @@ describe('a server that was promoted before its log was archived', () => {
     await source.cluster.query('select pg_promote()')
     full = await source.take('full')
     await loseFromArchive('00000002.history')
-  }, 180_000)
+  })
   afterAll(() => source?.destroy())
 
   it('is recovered without the history of its timeline', async () => {
     expect(await inCopy(source, full, { latest: true }, (_, query) => query('select id from orders'))).toEqual([{ id: 1 }])
+  })
+
+  it('takes a full backup instead of an incremental one, which its version cannot take, and says so', async () => {
+    const second = await source.take('incremental', full)
+    expect(second.warnings.join()).toMatch(/^a full backup was taken instead of incremental: /)
+    expect(second.artifacts.filter(({ role }) => role === 'files')).toHaveLength(1)
+    expect(failures(await proved(source, second))).toEqual([])
   })
 
   it('is restored while the repository of its log is gone', async () => {
@@ -222,10 +224,10 @@ describe('a server that was promoted before its log was archived', () => {
     const taking = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), signal: cancel.signal })
     const isWaiting = async () =>
       (await source.cluster.query("select from pg_stat_progress_basebackup where phase like '%archiving%'")).length > 0
-    await until(isWaiting, { timeoutMs: 60_000, what: 'the backup to wait for the archive' })
+    await until(isWaiting, { timeoutMs: 120_000, everyMs: 250, what: 'the backup to wait for the archive' })
     cancel.abort()
     await expect(taking).rejects.toMatchObject({ code: 'CANCELLED' })
-    await until(async () => !(await isWaiting()), { timeoutMs: 20_000, what: 'the WAL sender to end' })
+    await until(async () => !(await isWaiting()), { timeoutMs: 60_000, everyMs: 250, what: 'the WAL sender to end' })
   })
 })
 
@@ -241,7 +243,8 @@ describe('a backup that waits for the archive', () => {
     await source.cluster.query(`alter system set archive_command = $c$${command}$c$`)
     await source.cluster.query('select pg_reload_conf()')
   }
-  const untilRow = (sql: string) => until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 30_000, what: sql })
+  const untilRow = (sql: string) =>
+    until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 250, what: sql })
 
   /** The archiver fails, and the test moves the worker's clock. */
   async function startWaiting() {
@@ -255,7 +258,7 @@ describe('a backup that waits for the archive', () => {
     const ended = takePoint(source.driver, source.repository, nextRequest(), { ...contextFor(), onProgress }).catch((error) => error)
     const looked = (times: number) => {
       const wanted = looks + times
-      return until(() => looks >= wanted, { timeoutMs: 30_000, what: 'the backup to look at the archiver' })
+      return until(() => looks >= wanted, { timeoutMs: 120_000, what: 'the backup to look at the archiver' })
     }
     await looked(1)
     return { ended, looked }
@@ -279,30 +282,5 @@ describe('a backup that waits for the archive', () => {
     vi.advanceTimersByTime(121_000)
     expect(await ended).toMatchObject({ code: 'ARCHIVE_UNHEALTHY' })
     await untilRow('select where not exists (select from pg_stat_replication)')
-  })
-})
-
-describe.skipIf(!lookUp('postgres-17'))('a restore in place', () => {
-  it('goes on to the end of the log, and archives from there', async () => {
-    const source = await createBasebackupSource(17)
-    try {
-      await source.cluster.query('create table orders as select generate_series(1, 100) as id')
-      const point = await source.take('full')
-      await source.cluster.query('insert into orders select generate_series(101, 150)')
-      const { live } = source.driver
-      if (!live) throw new Error('the source has a place')
-      const confirm = await live.fingerprint()
-      const [context, choice, dir] = [contextFor(), { to: 'latest' }, source.scratch()]
-      await live.check(point, confirm, choice)
-      const made = await live.restoreAside(context, point, source.artifacts, { dir, choice })
-      // Written after the copy was made: only the log has it.
-      await source.cluster.query('insert into orders select generate_series(151, 200)')
-      const swapped = await live.swap(point, confirm, made.oid, { context, source: source.artifacts, dir, choice })
-      expect(swapped.warnings).toBeUndefined()
-      expect(await source.cluster.query('select count(*)::int as orders from orders')).toEqual([{ orders: 200 }])
-      await source.cluster.query('insert into orders values (201)')
-    } finally {
-      await source.destroy()
-    }
   })
 })

@@ -1,11 +1,11 @@
 /** A point put in the place of a running cluster, and onto a host that has none; killed, refused, and found again. */
 import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createCluster, postgresFolder } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { Filling, LiveRestore } from '../../src/drivers/driver.ts'
 import { withClient } from '../support/session.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/index.ts'
 import { placeOf } from '../../src/drivers/postgres-physical/live-place.ts'
@@ -29,6 +29,18 @@ const beside = async () =>
 const liveOf = (config: object): LiveRestore =>
   createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).live as LiveRestore
 const service = () => source.config.service as { stop: string[]; start: string[] }
+const mismatchWith = (fingerprint: string) => ({
+  code: 'CONFIRM_MISMATCH',
+  object: fingerprint,
+  next: expect.stringContaining(`holdfast restore orders ${ID} --in-place --confirm ${fingerprint}`),
+})
+
+/** Runs a swap whose server does not come up. The clock moves ten seconds with each look, because the driver waits thirty for a server. */
+async function withFastClock<T>(choice: object, swap: (filling: Filling) => Promise<T>): Promise<T> {
+  const onProgress = ({ phase }: { phase: string }) => void (phase === 'recovery' && vi.advanceTimersByTime(10_000))
+  vi.useFakeTimers({ toFake: ['Date'] })
+  return swap({ ...filling(choice), context: { ...quiet(), onProgress } }).finally(() => vi.useRealTimers())
+}
 
 beforeAll(async () => {
   source = await createPhysicalSource({ live: true })
@@ -38,7 +50,7 @@ beforeAll(async () => {
   await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
   manifest = await source.take(ID, 'full')
   systemId = manifest.consistency.systemId ?? ''
-}, 120_000)
+})
 afterAll(() => source?.destroy())
 
 /** A few rows that the point has not. */
@@ -50,7 +62,7 @@ afterEach(async () => {
   for (const name of await beside()) await rm(join(dirname(dataDir), name), { recursive: true, force: true })
 })
 
-describe('a restore over a live cluster', { timeout: 180_000 }, () => {
+describe('a restore over a live cluster', () => {
   it('is made aside and compared, then takes the place on a timeline of its own that is archived; the old one is kept', async () => {
     const confirm = await live.fingerprint()
     expect(confirm).toBe(`db1:${dataDir}:${systemId}`)
@@ -146,19 +158,9 @@ describe('a restore over a live cluster', { timeout: 180_000 }, () => {
   })
 
   it('is refused where it is not confirmed, or another cluster is, and the answer shows the command that is right', async () => {
-    const fingerprint = await live.fingerprint()
-    const refused = {
-      code: 'CONFIRM_MISMATCH',
-      object: fingerprint,
-      next: expect.stringContaining(`holdfast restore orders ${ID} --in-place --confirm ${fingerprint}`),
-    }
+    const refused = mismatchWith(await live.fingerprint())
     await expect(live.check(manifest, '')).rejects.toMatchObject(refused)
     await expect(live.check(manifest, `db1:${dataDir}:1234567890`)).rejects.toMatchObject(refused)
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    await expect(live.swap(manifest, `db1:${dataDir}:absent`, oid, filling())).rejects.toMatchObject(refused)
-    expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    await live.removeAside(manifest)
-    expect(await beside()).toEqual([])
   })
 
   it('is refused without room, and onto a standby', async () => {
@@ -238,13 +240,16 @@ describe('a restore over a live cluster', { timeout: 180_000 }, () => {
     expect(await beside()).toEqual([])
   })
 
-  it('whose new server does not start is undone: the old one is back, and runs', async () => {
+  it('whose swap is not confirmed changes nothing; whose new server does not start is undone: the old one is back, and runs', async () => {
     const own = liveOf({
       service: { ...service(), start: ['sh', '-c', `[ -e "$0/recovery.signal" ] || exec "$@"; exit 1`, dataDir, ...service().start] },
     })
     const confirm = await own.fingerprint()
     const { oid } = await own.restoreAside(quiet(), manifest, source.artifacts)
-    await expect(own.swap(manifest, confirm, oid, filling())).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    await expect(own.swap(manifest, `db1:${dataDir}:absent`, oid, filling())).rejects.toMatchObject(mismatchWith(confirm))
+    expect(await notes()).toEqual(expect.arrayContaining(['after']))
+    const swapping = withFastClock({}, (fast) => own.swap(manifest, confirm, oid, fast))
+    await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await own.removeAside(manifest)
     expect(await beside()).toEqual([])
     await source.cluster.query('select 1')
@@ -252,7 +257,7 @@ describe('a restore over a live cluster', { timeout: 180_000 }, () => {
   })
 })
 
-describe('a swap that was killed', { timeout: 180_000 }, () => {
+describe('a swap that was killed', () => {
   let confirm: string
   let oid: string
   const kept = () => `${dataDir}.before-${ID}`
@@ -277,13 +282,7 @@ describe('a swap that was killed', { timeout: 180_000 }, () => {
     expect(await beside()).toEqual([basename(kept())])
   })
 
-  it('is undone: the old one is back in its place, and runs', async () => {
-    await live.removeAside(manifest)
-    expect(await notes()).toEqual(expect.arrayContaining(['after']))
-    expect(await beside()).toEqual([])
-  })
-
-  it('is refused where somebody made a new cluster meanwhile, and both are still there', async () => {
+  it('is refused where somebody made a new cluster meanwhile, and both are still there; once that is gone it is undone, and the old one runs', async () => {
     await mkdir(dataDir)
     await writeFile(join(dataDir, 'PG_VERSION'), 'new')
     await expect(live.swap(manifest, confirm, oid, filling())).rejects.toMatchObject({
@@ -294,10 +293,12 @@ describe('a swap that was killed', { timeout: 180_000 }, () => {
     await rm(dataDir, { recursive: true })
     await live.removeAside(manifest)
     expect(await live.fingerprint()).toBe(confirm)
+    expect(await notes()).toEqual(expect.arrayContaining(['after']))
+    expect(await beside()).toEqual([])
   })
 })
 
-describe('onto a host whose cluster is gone', { timeout: 180_000 }, () => {
+describe('onto a host whose cluster is gone', () => {
   const lose = async (empty: boolean) => {
     await callService(service().stop)
     await rm(dataDir, { recursive: true, force: true })
@@ -327,7 +328,8 @@ describe('onto a host whose cluster is gone', { timeout: 180_000 }, () => {
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts, { dir: source.root, choice })
     const away = `${source.configFile}.away`
     await rename(source.configFile, away)
-    await expect(live.swap(manifest, confirm, oid, filling(choice))).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
+    const swapping = withFastClock(choice, (fast) => live.swap(manifest, confirm, oid, fast))
+    await expect(swapping).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     await rename(away, source.configFile)
     const done = await live.swap(manifest, confirm, oid, filling(choice))
     expect(done.warnings).toBeUndefined()
@@ -335,7 +337,8 @@ describe('onto a host whose cluster is gone', { timeout: 180_000 }, () => {
   })
 
   it('where a package made a cluster of its own, that one has to be named', async () => {
-    await lose(false)
+    await callService(service().stop)
+    await rename(dataDir, `${dataDir}-hidden`)
     const other = await createCluster({ start: false })
     await rename(other.dataDir, dataDir)
     try {
@@ -344,10 +347,9 @@ describe('onto a host whose cluster is gone', { timeout: 180_000 }, () => {
       await expect(live.check(manifest, `db1:${dataDir}:absent`)).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', object: confirm })
     } finally {
       await rm(dataDir, { recursive: true })
+      await rename(`${dataDir}-hidden`, dataDir)
       await other.destroy()
     }
-    const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
-    await live.swap(manifest, await live.fingerprint(), oid, filling())
   })
 
   it('where other files stand in its place, nothing is touched', async () => {

@@ -8,13 +8,16 @@ import { createPhysicalSource } from '../support/physical.ts'
 
 type Source = Pick<BasebackupSource, 'root' | 'cluster' | 'driver' | 'artifacts' | 'destroy'> & { backUp(): Promise<Manifest> }
 
+/** The defaults of initdb. The slow suite uses smaller clusters. */
+const STOCK = { initdb: [], keepTemplates: true }
+
 const SOURCES: Record<string, () => Promise<Source>> = {
   'postgres-physical': async () => {
-    const source = await createPhysicalSource({ live: true })
+    const source = await createPhysicalSource({ ...STOCK, live: true })
     return { ...source, backUp: () => source.take('20260101_000000_full', 'full') }
   },
   'postgres-basebackup': async () => {
-    const source = await createBasebackupSource()
+    const source = await createBasebackupSource(STOCK)
     return { ...source, backUp: () => source.take('full') }
   },
 }

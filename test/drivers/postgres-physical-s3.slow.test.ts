@@ -1,34 +1,20 @@
 /** The same in an encrypted repository in S3 over TLS; and on a host that has only the manifest and the keys. */
 import { randomBytes } from 'node:crypto'
-import { readdir, readFile, stat } from 'node:fs/promises'
+import { readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
 import { createPhysicalSource, inCopy, type PhysicalSource, quiet } from '../support/physical.ts'
+import { withCommandLines } from '../support/spawned.ts'
 
 const cipherPass = randomBytes(24).toString('base64url')
 let s3: S3Server
 let source: PhysicalSource
 let point: Manifest
-let seen = ''
-
-/** Every argument of every process that works for this source, for as long as the work lasts. */
-async function watchArguments<T>(work: Promise<T>): Promise<T> {
-  let done = false
-  const end = work.finally(() => {
-    done = true
-  })
-  end.catch(() => {})
-  while (!done) {
-    for (const entry of await readdir('/proc')) {
-      const words = /^\d+$/.test(entry) ? await readFile(`/proc/${entry}/cmdline`, 'utf8').catch(() => '') : ''
-      if (words.includes(source.root)) seen += words
-    }
-  }
-  return end
-}
+/** The command lines of all programs that the backup started. */
+let seen: string
 
 beforeAll(async () => {
   s3 = await startS3()
@@ -47,7 +33,9 @@ beforeAll(async () => {
   await source.cluster.query(
     `create table orders (id serial primary key, note text); insert into orders (note) select md5(n::text) from generate_series(1, 500) n`,
   )
-  point = await watchArguments(source.take('kept', 'full'))
+  const { result, commandLines } = await withCommandLines(() => source.take('kept', 'full'))
+  point = result
+  seen = commandLines.join('\n')
 })
 afterAll(async () => {
   await source?.destroy()
@@ -65,7 +53,7 @@ test('the passphrase stands in the repository for the age recipients only, and s
     ['passphrase', 'age'],
     ['wal', 'age'],
   ])
-  expect(seen).toContain('backup')
+  expect(seen).toMatch(/pgbackrest .* backup$/m)
   for (const secret of [cipherPass, s3.secretAccessKey]) {
     expect(JSON.stringify(point)).not.toContain(secret)
     expect(seen).not.toContain(secret)

@@ -60,10 +60,10 @@ describe('between the two renames', () => {
   })
 
   it('a server that something started on the old one is found: that is back in its place, and it is said', async () => {
-    const server = await startDaemon({ program: 'sleep', args: ['60'], cwd: kept }, { logFile: join(root, 'log') })
+    const server = await startDaemon({ program: 'sleep', args: ['600'], cwd: kept }, { logFile: join(root, 'log') })
     try {
       const works = async () => (await processesIn(kept)).some(({ name }) => name === 'sleep')
-      await until(works, { timeoutMs: 10_000, what: 'the process to work there' })
+      await until(works, { timeoutMs: 60_000, what: 'the process to work there' })
       await expect(exchange(place, manifest, { made, ...yes }, quiet())).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,

@@ -10,7 +10,7 @@ import type { LiveRestore } from '../../src/drivers/driver.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import { createPhysicalSource, dropTemplates, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 const path = process.env['PATH']
 let programs: string
@@ -26,17 +26,18 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   const dir = join(source.root, 'upgraded')
   const backrest = join(source.root, 'backrest-17', 'pgbackrest.conf')
   const settings = { archive_mode: 'on', archive_command: archiveCommand(backrest, STANZA) }
-  const cluster = await createCluster({ version: 17, dir, start: false, settings })
+  const cluster = await createCluster({ version: 17, dir, start: false, settings, initdb: ['--wal-segsize=1'] })
   const pg = { path: cluster.dataDir, port: cluster.port, socketDir: cluster.socketDir }
   const repo = { type: 'posix', path: join(source.root, 'repo') } as const
   await writePgbackrestConfig({ dir: join(source.root, 'backrest-17'), stanza: STANZA, pg, repo })
   await old.stop()
   const folders = ['-b', old.binDir, '-B', cluster.binDir, '-d', old.dataDir, '-D', cluster.dataDir]
   const cwd = await postgresFolder(join(source.root, 'upgrade'))
-  await run({ program: join(cluster.binDir, 'pg_upgrade'), args: [...folders, '-U', 'postgres'], cwd, user: OS_USER })
+  await run({ program: join(cluster.binDir, 'pg_upgrade'), args: [...folders, '-U', 'postgres', '--no-sync'], cwd, user: OS_USER })
   const stanza = [`--config=${backrest}`, `--stanza=${STANZA}`, '--no-online', 'stanza-upgrade']
   await run({ program: findProgram('pgbackrest'), args: stanza, cwd: '/', user: OS_USER })
   await cluster.start()
+  await dropTemplates(cluster)
   const config = { ...source.config, pgbackrestConfig: backrest, dataDir: cluster.dataDir }
   driver = createPostgresPhysical(config, cluster.connection())
   return cluster
@@ -51,20 +52,20 @@ describe.skipIf(!lookUp('postgres-17') || !lookUp('pgbackrest-newest'))('after a
     // The one of Debian 12 does not know PostgreSQL 17. PostgreSQL's user cannot follow a link in root's folder.
     await symlink(await realpath(findProgram('pgbackrest-newest')), join(programs, 'bin', 'pgbackrest'))
     process.env['PATH'] = [join(programs, 'bin'), postgresBin(17), path].join(':')
-    source = await createPhysicalSource()
+    source = await createPhysicalSource({ keepTemplates: true })
     await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
     before = known(await source.take('20260101_000000_full', 'full'), '15.1')
     // Times of backups are whole seconds.
     const taken = Date.parse(before.completedAt)
-    await until(() => Date.now() > taken + 2000, { timeoutMs: 10_000, what: 'a moment that is surely after the backup' })
+    await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, what: 'a moment that is surely after the backup' })
     await source.cluster.query(`insert into orders values ('kept')`)
     moment = new Date(Date.now() + 1).toISOString()
-    await until(() => Date.now() > Date.parse(moment), { timeoutMs: 10_000, what: 'the moment to be over' })
+    await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, what: 'the moment to be over' })
     await source.cluster.query(`insert into orders values ('too late')`)
     await source.driver.switchWal()
     upgraded = await upgrade(source.cluster)
     after = known(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
-  }, 240_000)
+  })
   afterAll(async () => {
     await upgraded?.destroy()
     await source?.destroy()

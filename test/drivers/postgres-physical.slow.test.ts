@@ -2,7 +2,8 @@
 import { spawnSync } from 'node:child_process'
 import { mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { setTimeout as delay } from 'node:timers/promises'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import { connect } from '../support/session.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { RestoreTarget } from '../../src/drivers/driver.ts'
@@ -34,6 +35,26 @@ const engine = () => createPgbackrest({ configFile: source.configFile, stanza: S
 const archived = async () => (await engine().archive()).segments.map(({ wal }) => wal).sort()
 const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
 
+const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
+
+/** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
+async function pauseArchiver(): Promise<() => void> {
+  // No segment of an earlier test may still wait.
+  await source.driver.switchWal()
+  const [archiver] = await source.cluster.query(`select pid from pg_stat_activity where backend_type = 'archiver'`)
+  const pid = Number(archiver?.pid)
+  process.kill(pid, 'SIGSTOP')
+  const resume = () => void process.kill(pid, 'SIGCONT')
+  onTestFinished(resume)
+  return resume
+}
+
+/** Resolves once a backup holds its lock and has ended a WAL segment, which the paused archiver does not archive. */
+async function untilBackupIsUnderWay(): Promise<void> {
+  const sql = `select from pg_ls_archive_statusdir(), pg_stat_activity where name like '%.ready' and application_name like 'pgBackRest%'`
+  await until(async () => (await source.cluster.query(sql)).length > 0, { timeoutMs: 120_000, everyMs: 200, what: 'the backup to begin' })
+}
+
 describe('taking', () => {
   test('preflight finds a well archived cluster fit, and says which settings it looked at', async () => {
     const { findings, versions, estimateBytes } = await source.driver.preflight(quiet())
@@ -43,7 +64,7 @@ describe('taking', () => {
     )
     expect(versions.pgbackrest).toMatch(/^\d/)
     expect(estimateBytes).toBeGreaterThan(1_000_000)
-    await source.cluster.query('create database other')
+    await source.cluster.query('create database other template postgres strategy file_copy')
     await source.cluster.query(`update pg_extension set extname = 'not_installed'`, 'other')
     const later = await source.driver.preflight(quiet()).finally(() => source.cluster.query('drop database other'))
     expect(later.findings.filter(({ ok }) => !ok)).toMatchObject([{ required: false, detail: expect.stringContaining('not_installed') }])
@@ -59,23 +80,21 @@ describe('taking', () => {
     const differential = await source.take('third', 'differential')
     points.set('third', differential)
     expect(differential.reference).toMatchObject({ type: 'differential', needs: [first.reference?.label] })
-    expect(differential.fileCount).toBeGreaterThan(900)
+    expect(differential.fileCount).toBeGreaterThan(300)
     expect(differential.storedBytes).toBeLessThan(first.storedBytes / 2)
   })
 
   test('a pgbackrest killed midway leaves no lock and no backup; the retry of the point leaves exactly one', async () => {
+    const resume = await pauseArchiver()
     const killed = source.take('killed', 'full')
     const refused = expect(killed).rejects.toMatchObject({ name: 'HoldfastError' })
-    const pids = await until(
-      async () => {
-        const found = await backrestPids(source.configFile, 'backup')
-        return found.length > 0 && found
-      },
-      { timeoutMs: 100_000, everyMs: 5, what: 'pgbackrest backup to run' },
-    )
+    await untilBackupIsUnderWay()
+    const pids = await backrestPids(source.configFile, 'backup')
+    expect(pids).not.toEqual([])
     // Not process.kill, which throws for a helper process that has already ended.
     spawnSync('sh', ['-c', `kill -KILL ${pids.join(' ')}`])
     await refused
+    resume()
     expect((await engine().info()).backups.filter(({ pointId }) => pointId === 'killed')).toEqual([])
     const retried = await source.take('killed', 'full', { attempt: 2 })
     const again = await source.take('killed', 'full', { attempt: 3 })
@@ -85,24 +104,21 @@ describe('taking', () => {
     expect(backups.filter(({ pointId }) => pointId === 'killed')).toHaveLength(1)
     expect(again.reference?.label).toBe(retried.reference?.label)
     expect(again.consistency.restorePoint).not.toBe(retried.consistency.restorePoint)
-    expect(await source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)).toEqual([])
+    await expect.poll(backrestSessions).toEqual([])
   })
 
   test('a backup that is cancelled leaves no process, no lock and no backup mode', async () => {
+    await pauseArchiver()
     const cancel = new AbortController()
     const cancelled = source.take('cancelled', 'full', { signal: cancel.signal })
     const refused = expect(cancelled).rejects.toMatchObject({ code: 'CANCELLED' })
-    await until(async () => (await backrestPids(source.configFile, 'backup')).length > 0, {
-      timeoutMs: 30_000,
-      everyMs: 5,
-      what: 'pgbackrest backup to run',
-    })
+    await untilBackupIsUnderWay()
     cancel.abort()
     await refused
     expect(await backrestPids(source.configFile, 'backup')).toEqual([])
     const { backups, busy } = await engine().info()
     expect([busy, backups.filter(({ pointId }) => pointId === 'cancelled')]).toEqual([false, []])
-    expect(await source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)).toEqual([])
+    await expect.poll(backrestSessions).toEqual([])
   })
 
   test('an archive that fails now is found by preflight, and nothing waits for it in vain', async () => {
@@ -131,32 +147,41 @@ describe('taking', () => {
   })
 
   test('two backups at once: the second is told who is in the way', async () => {
+    const resume = await pauseArchiver()
     const running = source.take('running', 'differential')
-    await until(async () => (await backrestPids(source.configFile, 'backup')).length > 0, {
-      timeoutMs: 30_000,
-      everyMs: 5,
-      what: 'pgbackrest backup to run',
-    })
-    await until(async () => (await engine().info()).busy, { timeoutMs: 30_000, everyMs: 5, what: 'its lock' })
+    await untilBackupIsUnderWay()
+    expect((await engine().info()).busy).toBe(true)
     await expect(source.take('refused', 'differential')).rejects.toMatchObject({ code: 'BUSY', retryable: true })
+    resume()
     points.set('running', await running)
   })
 })
 
 describe('proving', () => {
   test('contents at a barrier under load are the contents of the copy, down to pages and indexes', async () => {
-    // So many that one of them surely commits between a snapshot and a mark that no lock holds together.
+    const insert = `insert into orders (note) values ('under load')`
+    await source.cluster.query(insert)
+    // While files are copied a few writes are enough. From the mark on they are so many that one of them surely commits between a
+    // snapshot and a mark that no lock holds together.
+    const marking = Promise.withResolvers<void>()
     let writing = true
     const writers = Array.from({ length: 6 }, async () => {
       const client = await connect(source.cluster.connection())
-      while (writing) await client.query(`insert into orders (note) values ('under load')`)
+      while (writing) {
+        await client.query(insert)
+        await Promise.race([marking.promise, delay(250)])
+      }
       await client.end()
     })
+    const onProgress = ({ phase }: { phase: string }) => {
+      if (phase === 'mark') marking.resolve()
+      if (phase.startsWith('archive ')) writing = false
+    }
     await source.cluster.query(`
       create extension pg_stat_statements;
       create function refuse() returns event_trigger language plpgsql as $$ begin raise 'not here' ; end $$;
       create event trigger frozen on ddl_command_start execute function refuse()`)
-    const taken = await source.take('loaded', 'incremental').finally(() => {
+    const taken = await source.take('loaded', 'incremental', { onProgress }).finally(() => {
       writing = false
     })
     const manifest = { ...taken, versions: { 'extension pg_stat_statements': '1.10' } }
@@ -257,7 +282,8 @@ describe('proving', () => {
   test.runIf(process.getuid?.() === 0)('a disk that fills during a restore is named as that', async () => {
     const small = join(source.root, 'small')
     await mkdir(small)
-    await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', 'size=12m,mode=777', 'tmpfs', small] })
+    // Out of inodes, not of blocks: pgBackRest reports a partial write without its reason, and a limit in bytes may cause one.
+    await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', 'nr_inodes=100,mode=777', 'tmpfs', small] })
     try {
       const filled = engine().restore({ label: String(first.reference?.label), dataDir: join(small, 'data'), workDir: small, ...quiet() })
       await expect(filled).rejects.toMatchObject({ code: 'SPACE_SHORT' })
@@ -463,7 +489,7 @@ describe('expiring', () => {
     const third = points.get('third') as Manifest
     const label = String(third.reference?.label)
     const oldest = String(first.reference?.walStart)
-    expect((await archived())[0]).toBe('000000010000000000000001')
+    expect((await archived()).filter((wal) => wal < oldest)).not.toEqual([])
     await source.driver.expirePoint(label)
     await source.driver.expirePoint(label)
     const labels = (await engine().info()).backups.map((backup) => backup.label)

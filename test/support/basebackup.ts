@@ -1,7 +1,7 @@
 /** A real cluster that ships its log with `holdfast wal-push`, and the driver that backs it up with PostgreSQL's own programs. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Cluster, type PostgresVersion, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, type ClusterOptions, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
@@ -12,7 +12,8 @@ import { createSource } from '../../src/pipeline/read.ts'
 import { openArchive } from '../../workers/open-archive.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { callService, pgService } from './pg-service.ts'
-import { ARCHIVE, giveToPostgres, shippingCluster, writeArchiveConfig } from './wal-shipping.ts'
+import { dropTemplates } from './physical.ts'
+import { ARCHIVE, archiveCommand, giveToPostgres, writeArchiveConfig } from './wal-shipping.ts'
 
 export interface BasebackupSource {
   root: string
@@ -28,14 +29,26 @@ export interface BasebackupSource {
   destroy(): Promise<void>
 }
 
-export async function createBasebackupSource(version?: PostgresVersion, settings: Record<string, string> = {}): Promise<BasebackupSource> {
+export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'settings' | 'initdb'> {
+  /** Keeps template0 and template1. They are two thirds of the files that each backup and restore copies. */
+  keepTemplates?: boolean
+}
+
+/** WAL segments have 1 MB unless `initdb` is given. Each archived segment starts a Node process, so write little. */
+export async function createBasebackupSource({ keepTemplates, settings, ...options }: BasebackupOptions = {}): Promise<BasebackupSource> {
   // As long as the folder of a container's volume: no socket of a restored instance fits below it.
   const root = await reachableFolder('holdfast-basebackup-test-of-long-paths-')
   const store = join(root, 'store')
   await mkdir(store)
   await giveToPostgres(store)
   const file = await writeArchiveConfig(root, { type: 'folder', path: store })
-  const cluster = await shippingCluster(root, file, { settings, ...(version !== undefined && { version }) })
+  const cluster = await createCluster({
+    dir: join(root, 'primary'),
+    settings: { archive_mode: 'on', archive_command: archiveCommand(file), wal_keep_size: '0', autovacuum: 'off', ...settings },
+    initdb: ['--wal-segsize=1'],
+    ...options,
+  })
+  if (!keepTemplates) await dropTemplates(cluster)
   const configuration = await loadConfig(file)
   const service = pgService(cluster.dataDir, '', cluster.binDir)
   const config = basebackupSource.parse({

@@ -27,7 +27,7 @@ export interface PhysicalSource {
   artifacts: ArtifactSource
   identity: Identity
   /** Takes a point: the id is the test's own, so that tries of one point can be told from points. */
-  take(id: string, kind: PointKind, options?: { attempt?: number; driver?: PhysicalDriver; signal?: AbortSignal }): Promise<Manifest>
+  take(id: string, kind: PointKind, options?: { attempt?: number; driver?: PhysicalDriver } & Partial<DriverContext>): Promise<Manifest>
   /** A folder for a copy; destroyed with the source at the latest. */
   scratch(): string
   destroy(): Promise<void>
@@ -46,7 +46,10 @@ export async function createPhysicalSource(
     cipherPass?: string
     config?: Partial<PhysicalSourceConfig>
     settings?: Record<string, string>
+    /** For initdb; WAL segments of 1 MB by default, because every backup switches and archives several. */
     initdb?: string[]
+    /** Keeps template0 and template1. They are two thirds of the files that each backup and restore copies. */
+    keepTemplates?: boolean
     /** The source says where its data directory is, and how its server is stopped and started. */
     live?: boolean
   } = {},
@@ -63,14 +66,22 @@ export async function createPhysicalSource(
     pg,
     repo,
     // A file that cannot be restored is no better after a pause of 15 s.
-    settings: { 'job-retry': '0' },
+    // A backup waits for as long as a test pauses the archiver.
+    settings: { 'job-retry': '0', 'archive-timeout': '240' },
     ...(options.cipherPass ? { cipherPass: options.cipherPass } : {}),
   })
   const cluster = await createCluster({
     dir,
     port,
-    settings: { archive_mode: 'on', archive_command: archiveCommand(configFile, STANZA), archive_timeout: '3600', ...options.settings },
-    ...(options.initdb && { initdb: options.initdb }),
+    settings: {
+      archive_mode: 'on',
+      archive_command: archiveCommand(configFile, STANZA),
+      archive_timeout: '3600',
+      // It could fill a segment at any time, and tests compare the contents of the archive.
+      autovacuum: 'off',
+      ...options.settings,
+    },
+    initdb: options.initdb ?? ['--wal-segsize=1'],
   })
   const service = pgService(pg.path)
   const store = createMemoryStore()
@@ -89,7 +100,11 @@ export async function createPhysicalSource(
   const driver = createPostgresPhysical(config, cluster.connection())
   let copies = 0
   const scratches: string[] = []
-  await createStanza(configFile, STANZA).catch(async (error: unknown) => {
+  const prepare = async () => {
+    await createStanza(configFile, STANZA)
+    if (!options.keepTemplates) await dropTemplates(cluster)
+  }
+  await prepare().catch(async (error: unknown) => {
     await cluster.destroy()
     await rm(root, { recursive: true, force: true })
     throw error
@@ -106,8 +121,9 @@ export async function createPhysicalSource(
     async take(id, kind, given = {}) {
       const attempt = given.attempt ?? 1
       const sink = createSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt, recipients: [identity.recipient] })
+      const context = { ...quiet(given.signal), ...(given.onProgress && { onProgress: given.onProgress }) }
       const startedAt = new Date().toISOString()
-      const captured = await (given.driver ?? driver).capture(quiet(given.signal), { id, kind, attempt }, sink)
+      const captured = await (given.driver ?? driver).capture(context, { id, kind, attempt }, sink)
       return manifestOf(id, kind, startedAt, captured)
     },
     scratch() {
@@ -121,6 +137,14 @@ export async function createPhysicalSource(
       await cluster.destroy()
       await rm(root, { recursive: true, force: true, maxRetries: 5 })
     },
+  }
+}
+
+/** Drops template0 and template1. Afterwards CREATE DATABASE needs `template postgres`. */
+export async function dropTemplates(cluster: Cluster): Promise<void> {
+  for (const name of ['template0', 'template1']) {
+    await cluster.query(`alter database ${name} is_template false`)
+    await cluster.query(`drop database ${name}`)
   }
 }
 
