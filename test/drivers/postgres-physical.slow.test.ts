@@ -282,7 +282,6 @@ describe('proving', () => {
   test.runIf(process.getuid?.() === 0)('a disk that fills during a restore is named as that', async () => {
     const small = join(source.root, 'small')
     await mkdir(small)
-    // Out of inodes, not of blocks: pgBackRest reports a partial write without its reason, and a limit in bytes may cause one.
     await run({ program: 'mount', args: ['-t', 'tmpfs', '-o', 'nr_inodes=100,mode=777', 'tmpfs', small] })
     try {
       const filled = engine().restore({ label: String(first.reference?.label), dataDir: join(small, 'data'), workDir: small, ...quiet() })

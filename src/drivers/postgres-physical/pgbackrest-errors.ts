@@ -30,7 +30,8 @@ const MEANINGS: Meaning[] = [
     says: /CryptoError|unable to load info file[\s\S]*FormatError/,
     next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
   },
-  { code: 'SPACE_SHORT', says: /No space left on device/, next: 'free space on the disk that the message names' },
+  // A write error without a reason is a short write: the disk became full during the call.
+  { code: 'SPACE_SHORT', says: /No space left on device|unable to write '[^']*'$/m, next: 'free space on the disk that the message names' },
   {
     code: 'STORE_DENIED',
     exits: [105],
