@@ -1,11 +1,12 @@
-import { mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { LiveRestore } from '../../src/drivers/driver.ts'
+import { createSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 
@@ -16,22 +17,36 @@ let before: string
 const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
 const liveOf = async (more?: object) => (await source.driver(more)).live as LiveRestore
 const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
+const allHold = async (contents: string) => {
+  for (const node of source.cluster.nodes)
+    await until(async () => (await source.contents(node).catch(() => '')) === contents, {
+      timeoutMs: 90_000,
+      everyMs: 250,
+      what: `the contents of node ${node.id}`,
+    })
+}
 
 beforeAll(async () => {
   repository = await openRepository()
-})
-afterAll(() => rm(repository.dir, { recursive: true, force: true }))
-beforeEach(async () => {
   source = await openClusterSource()
   await fill(source.cluster)
   before = await source.contents()
   manifest = await takePoint(await source.driver(), repository, nextRequest())
-  await put(await source.leader(), 'orders/3', 'changed')
-  await fill(source.cluster, 'later')
-}, 60_000)
-afterEach(() => source.remove())
+})
+afterAll(async () => {
+  await source?.remove()
+  await rm(repository.dir, { recursive: true, force: true })
+})
+// The tests share the cluster, and each leaves it running. Each starts with data that differs from the point on every node.
+beforeEach(async () => {
+  for (const name of await source.leftovers()) await rm(join(source.cluster.dir, name), { recursive: true })
+  const leader = await source.leader()
+  await put(leader, 'orders/3', 'changed')
+  await put(leader, 'later/0', crypto.randomUUID())
+  await allHold(await source.contents())
+})
 
-describe('a restore over a live cluster', { timeout: 120_000 }, () => {
+describe('a restore over a live cluster', () => {
   it('brings every node back to the moment of the snapshot; what each had is kept beside it, and writes go on', async () => {
     const live = await liveOf()
     const confirm = await live.fingerprint()
@@ -75,15 +90,8 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
     confirm = await live.fingerprint()
     changed = await source.contents()
     oid = (await live.restoreAside(contextFor(), manifest, artifacts())).oid
-  }, 60_000)
+  })
   const cluster = () => join(source.dir, 'cluster')
-  const allHold = async (contents: string) => {
-    for (const node of source.cluster.nodes)
-      await until(async () => (await source.contents(node).catch(() => '')) === contents, {
-        timeoutMs: 30_000,
-        what: `the contents of node ${node.id}`,
-      })
-  }
 
   it('because a node brings its log back: refused, and the old cluster runs as before', async () => {
     const nodes = source.config().nodes
@@ -147,3 +155,38 @@ describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
     })
   })
 })
+
+it('a cluster that is lost with its machines is back on new ones with other addresses, from the repository alone', async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-loss-'))
+  const repository = await openRepository()
+  const old = await openClusterSource()
+  const cleanup: (() => Promise<unknown>)[] = [() => rm(dir, { recursive: true }), () => rm(repository.dir, { recursive: true })]
+  try {
+    await fill(old.cluster)
+    const contents = await old.contents()
+    const manifest = await takePoint(await old.driver(), repository, { ...nextRequest(), kind: 'full' })
+    await old.remove()
+    const next = await openClusterSource({ start: false })
+    cleanup.unshift(() => next.remove())
+    for (const node of next.cluster.nodes) await rm(node.dir, { recursive: true })
+    const log = join(dir, 'provisioned')
+    const live = (
+      await next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
+    ).live as LiveRestore
+    const confirm = await live.fingerprint()
+    expect(confirm).toMatch(/:absent$/)
+    await live.check(manifest, confirm)
+    const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const { oid } = await live.restoreAside(contextFor(), manifest, artifacts)
+    await live.swap(manifest, confirm, oid)
+    expect((await readFile(log, 'utf8')).trim().split('\n')).toEqual(
+      next.cluster.nodes.map(({ id, url }) => `node-${id} ${new URL(url).host}`),
+    )
+    for (const node of next.cluster.nodes) expect(await next.contents(node)).toBe(contents)
+    for (const { id, dir: folder } of next.cluster.nodes)
+      expect(await readFile(join(folder, 'etc', 'config.toml'), 'utf8')).toContain(`id = ${id}`)
+    await put(await next.leader(), 'orders/1', 'life goes on')
+  } finally {
+    for (const end of cleanup) await end()
+  }
+}, 240_000)

@@ -1,14 +1,20 @@
-import { spawn } from 'node:child_process'
-import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { execFileSync, spawn } from 'node:child_process'
+import { createHash } from 'node:crypto'
+import { copyFile, mkdir, mkdtemp, readdir, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
+import { parse } from 'yaml'
+import { configSchema, sourceSchema } from '../../src/config/schema.ts'
 import type { CaptureRequest, SourceDriver } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
+import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { readAll } from '../../src/storage/store.ts'
+import { planSchedules } from '../../src/temporal/plan-schedules.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { type ClusterSource, fill, openClusterSource } from '../support/raft-cluster.ts'
+import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 
 const CHILD = fileURLToPath(new URL('../support/raft-cluster-child.ts', import.meta.url))
 let repository: Repository
@@ -16,29 +22,40 @@ let source: ClusterSource
 let driver: SourceDriver
 let scratch: string
 const cold = (): CaptureRequest => ({ ...nextRequest(), kind: 'full' })
-const soon = (check: () => Promise<boolean>, what: string) => until(check, { timeoutMs: 30_000, what })
+const soon = (check: () => Promise<boolean>, what: string) => until(check, { timeoutMs: 90_000, what })
 const inProgress = async () => (await source.cluster.metric('neumann_snapshot_in_progress', await source.leader())) === 1
 const admin = (command: string) => source.cluster.admin([command])
+
+const totalEntries = async () => source.cluster.metric('neumann_total_entries', await source.leader())
 
 beforeAll(async () => {
   repository = await openRepository()
   scratch = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
+  source = await openClusterSource()
+  await fill(source.cluster)
 })
 afterAll(async () => {
+  await source?.remove()
   await rm(repository.dir, { recursive: true, force: true })
   await rm(scratch, { recursive: true, force: true })
 })
+// The tests share the cluster. Each starts with all nodes running, no fault, no pause, and an entry that no snapshot has.
 beforeEach(async () => {
-  source = await openClusterSource()
-  await fill(source.cluster)
+  const { cluster } = source
   driver = await source.driver()
-}, 60_000)
-afterEach(() => source.remove())
+  for (const node of cluster.nodes) await (node.running ? node.fail({}) : node.start())
+  const leader = await cluster.leader()
+  if (await source.paused()) await admin('resume-writes')
+  for (const name of await source.leftovers()) await rm(join(cluster.dir, name), { recursive: true })
+  const { index } = await put(leader, 'orders/0', 'value 0')
+  for (const node of cluster.nodes)
+    await soon(async () => (await cluster.metric('neumann_raft_last_index', node)) >= index, `node ${node.id} to have entry ${index}`)
+})
 
-describe('a hot snapshot', { timeout: 120_000 }, () => {
+describe('a hot snapshot', () => {
   it('is taken again on the next leader where the first goes away in the middle of it', async () => {
     const first = await source.leader()
-    await first.fail({ snapshotMs: 60_000 })
+    await first.fail({ snapshot: 'held' })
     const request: CaptureRequest = { ...nextRequest(), kind: 'snapshot' }
     const taking = takePoint(driver, repository, request)
     await soon(inProgress, 'a snapshot under way')
@@ -63,11 +80,18 @@ describe('a hot snapshot', { timeout: 120_000 }, () => {
 
   it('has what was acknowledged before it, though another one was under way that has not', async () => {
     const leader = await source.leader()
-    await leader.fail({ snapshotMs: 1500 })
+    await leader.fail({ snapshot: 'held' })
     await fetch(`${leader.url}/admin/snapshot`, { method: 'POST' })
-    await fill(source.cluster, 'later')
-    const manifest = await takePoint(driver, repository, nextRequest())
-    expect(manifest.inventory?.['snapshot']).toMatchObject({ 'entries at least': 40, 'entries at most': 40 })
+    const entries = (await totalEntries()) + 1
+    const { index } = await put(leader, 'later/0', 'value 0')
+    let attempts = 0
+    const context = contextFor(({ phase }) => {
+      // The first attempt was refused. The call is synchronous, so the held snapshot ends before the second attempt.
+      if (phase.startsWith('snapshot on') && ++attempts === 2) execFileSync('curl', ['-sSf', '-d', '{}', `${leader.url}/_stand-in/fault`])
+      return false
+    })
+    const manifest = await takePoint(driver, repository, nextRequest(), context)
+    expect(manifest.inventory?.['snapshot']).toMatchObject({ index, 'entries at least': entries, 'entries at most': entries })
   })
 
   it('whose bytes changed on the node after it was taken is not uploaded', async () => {
@@ -75,9 +99,11 @@ describe('a hot snapshot', { timeout: 120_000 }, () => {
     const context = contextFor()
     const snapshot = await driver.snapshot?.(context, request)
     const leader = await source.leader()
-    const [name = ''] = await readdir(join(leader.dir, 'raft', 'snapshots'))
+    const name = (await readdir(join(leader.dir, 'raft', 'snapshots'))).sort().at(-1) ?? ''
     const file = join(leader.dir, 'raft', 'snapshots', name)
-    await writeFile(file, (await readFile(file, 'utf8')).replace('value 7', 'valve 7'))
+    const original = await readFile(file, 'utf8')
+    onTestFinished(() => writeFile(file, original))
+    await writeFile(file, original.replace('value 7', 'valve 7'))
     const sink = { store: never, storeFile: never, storeStream: never, storeBytes: never }
     await expect(driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     await driver.removeSnapshot?.(context, request.id)
@@ -87,7 +113,7 @@ describe('a hot snapshot', { timeout: 120_000 }, () => {
   it('is found again by its id at a second try', async () => {
     const request = nextRequest()
     const first = await driver.snapshot?.(contextFor(), request)
-    await fill(source.cluster, 'later')
+    await source.cluster.put('later/0', 'value 0')
     expect(await driver.snapshot?.(contextFor(), { ...request, attempt: 2 })).toEqual(first)
     await driver.removeSnapshot?.(contextFor(), request.id)
   })
@@ -95,18 +121,19 @@ describe('a hot snapshot', { timeout: 120_000 }, () => {
 
 const never = () => Promise.reject(new Error('nothing is stored'))
 
-describe('a cold backup', { timeout: 120_000 }, () => {
+describe('a cold backup', () => {
   it('has the store, counts exactly, says how long writes were paused, and proves', async () => {
+    const entries = await totalEntries()
     const manifest = await takePoint(driver, repository, cold())
     expect(await source.paused()).toBe(false)
-    expect(manifest.inventory?.['snapshot']).toMatchObject({ 'entries at least': 20, 'entries at most': 20 })
+    expect(manifest.inventory?.['snapshot']).toMatchObject({ 'entries at least': entries, 'entries at most': entries })
     expect(manifest.inventory?.['pause']).toEqual({ seconds: expect.any(Number) })
     expect(manifest.warnings).toEqual([])
     const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'cold') })
     const proof = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
     expect(failures(proof)).toEqual([])
-    expect(proof.find(({ name }) => name === 'total_entries')).toMatchObject({ expected: '20', actual: '20' })
+    expect(proof.find(({ name }) => name === 'total_entries')).toMatchObject({ expected: `${entries}`, actual: `${entries}` })
     expect(await readdir(join(target.dir, 'data', 'store'))).toEqual(['kv.db'])
     await driver.destroy({ dir: target.dir })
   })
@@ -136,7 +163,7 @@ describe('a cold backup', { timeout: 120_000 }, () => {
   })
 
   it('that is cancelled in the middle has resumed writes', async () => {
-    await (await source.leader()).fail({ snapshotMs: 60_000 })
+    await (await source.leader()).fail({ snapshot: 'held' })
     const context = contextFor(({ phase }, count) => phase.startsWith('snapshot on') && count > 5)
     await expect(driver.snapshot?.(context, cold())).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await source.paused()).toBe(false)
@@ -144,7 +171,7 @@ describe('a cold backup', { timeout: 120_000 }, () => {
 
   it('whose leader changes in the middle resumes writes under the next one', async () => {
     const first = await source.leader()
-    await first.fail({ snapshotMs: 60_000 })
+    await first.fail({ snapshot: 'held' })
     const taking = driver.snapshot?.(contextFor(), cold())
     await soon(inProgress, 'a snapshot under way')
     await first.kill()
@@ -161,15 +188,14 @@ describe('a cold backup', { timeout: 120_000 }, () => {
   })
 })
 
-describe('a worker that is killed while writes are paused', { timeout: 120_000 }, () => {
+describe('a worker that is killed while writes are paused', () => {
   const killedAt = async (id: string): Promise<void> => {
-    await (await source.leader()).fail({ snapshotMs: 60_000 })
+    await (await source.leader()).fail({ snapshot: 'held' })
     const child = spawn(process.execPath, [CHILD, JSON.stringify(source.config()), id], { stdio: 'inherit' })
     const ended = new Promise((done) => child.once('exit', done))
     await soon(async () => (await source.paused()) && (await inProgress()), 'a snapshot under a pause')
     child.kill('SIGKILL')
     await ended
-    await (await source.leader()).fail({ snapshotMs: 0 })
     expect(await source.paused()).toBe(true)
   }
 
@@ -204,5 +230,137 @@ describe('a worker that is killed while writes are paused', { timeout: 120_000 }
     await driver.removeSnapshot?.(contextFor(), id)
     expect(await source.paused()).toBe(true)
     expect(await source.leftovers()).toEqual([])
+  })
+})
+
+const readme = await readFile('src/drivers/raft-cluster/README.md', 'utf8')
+const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
+
+it('the README shows a configuration that holds', () => {
+  const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
+  expect(sourceSchema.parse(sources['pages'])).toMatchObject({
+    driver: 'raft-cluster',
+    every: { entries: 10_000 },
+    wal: { archive: 'pages-2024' },
+  })
+})
+
+it('the README opens a point with stock tools, and every file is what the point says', async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-raft-readme-'))
+  try {
+    const manifest = await takePoint(driver, repository, { ...nextRequest(), kind: 'full' })
+    await copyFile(repository.identity.file, join(dir, 'identity.txt'))
+    for (const { key, part } of manifest.artifacts) await writeFile(join(dir, `${part}.zst.age`), await readAll(repository.store, key))
+    await mkdir(join(dir, 'restore'))
+    await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
+    const files = JSON.parse(await readFile(join(dir, 'files.json'), 'utf8')) as { name: string; sha256: string }[]
+    expect(files.map(({ name }) => name)).toEqual([`snapshots/${manifest.consistency.snapshot}`, 'store/kv.db'])
+    for (const { name, sha256 } of files)
+      expect(
+        createHash('sha256')
+          .update(await readFile(join(dir, 'restore', name)))
+          .digest('hex'),
+      ).toBe(sha256)
+  } finally {
+    await rm(dir, { recursive: true })
+  }
+})
+
+it('files are reached through the shell of each node, as over ssh', async () => {
+  const log = join(scratch, 'ssh.log')
+  // One word for the whole line, as ssh gives it to the shell of the other side.
+  const ssh = join(scratch, 'ssh')
+  await writeFile(ssh, `#!/bin/sh\necho "$1" >> ${log}\nshift\nexec sh -c "$*"\n`, { mode: 0o755 })
+  const { nodes } = source.config()
+  const through = (...shell: string[]) =>
+    source.driver({ nodes: Object.fromEntries(Object.entries(nodes).map(([name, node]) => [name, { ...node, shell }])) })
+  const manifest = await takePoint(await through(ssh, 'backup@node1'), repository, nextRequest())
+  expect(manifest.warnings).toEqual([])
+  expect(new Set((await readFile(log, 'utf8')).trim().split('\n'))).toEqual(new Set(['backup@node1']))
+  await expect((await through('false')).preflight(contextFor())).rejects.toMatchObject({ code: 'SOURCE_UNREACHABLE' })
+})
+
+describe('a point by number of entries', () => {
+  beforeEach(async () => {
+    driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
+  })
+
+  it('is due at first, and then once so many came', async () => {
+    expect(await driver.due?.(contextFor(), undefined)).toMatchObject({ due: true })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: false, detail: expect.stringContaining('0 entries since') })
+    await source.cluster.put('one', 'more')
+    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: false })
+    await fill(source.cluster, 'later')
+    expect(await driver.due?.(contextFor(), manifest)).toMatchObject({ due: true, detail: expect.stringContaining('21 entries since') })
+  })
+
+  it('does not hinder a mark for a set: the leader says where it stands', async () => {
+    expect(await driver.mark?.(contextFor(), 'evening')).toEqual({
+      leader: `node-${(await source.leader()).id}`,
+      index: expect.any(String),
+      entries: String(await totalEntries()),
+    })
+  })
+
+  it('is due where there are fewer than there were: what came since a restore is in no point', async () => {
+    const manifest = await takePoint(driver, repository, nextRequest())
+    const more = {
+      ...manifest,
+      inventory: { ...manifest.inventory, snapshot: { ...manifest.inventory?.['snapshot'], 'entries at most': 999 } },
+    }
+    expect(await driver.due?.(contextFor(), more)).toMatchObject({ due: true })
+  })
+
+  it('is a schedule that looks every minute', () => {
+    const sources = { pages: { ...source.config({ every: { entries: 10_000 } }) } }
+    const config = configSchema.parse({
+      repositories: { hot: { type: 'folder', path: '/srv/hot' } },
+      encryption: { recipients: ['age1x'], check: false },
+      signing: { keyId: 'k', publicKeys: { k: 'x' } },
+      sources,
+    })
+    expect(planSchedules(config)).toMatchObject([
+      {
+        id: 'holdfast/pages/entries',
+        workflowType: 'backupWhenDue',
+        input: { source: 'pages', kind: 'snapshot' },
+        summary: expect.stringContaining('every 1m'),
+      },
+    ])
+  })
+})
+
+// Last, because a node cannot restart once its snapshots are deleted.
+describe('snapshots that lie on the nodes', () => {
+  beforeEach(async () => {
+    driver = await source.driver({ every: { entries: 20 }, keepSnapshots: '7d' })
+  })
+
+  it('go once they are old and a good point has their content; the newest never', async () => {
+    const leader = await source.leader()
+    const folder = join(leader.dir, 'raft', 'snapshots')
+    const names = async () => (await readdir(folder)).sort()
+    // Snapshots of earlier tests. The nodes have read them already.
+    for (const { dir } of source.cluster.nodes) {
+      const snapshots = join(dir, 'raft', 'snapshots')
+      for (const name of await readdir(snapshots).catch(() => [])) await rm(join(snapshots, name))
+    }
+    const first = await takePoint(driver, repository, nextRequest())
+    await source.cluster.put('one', 'first')
+    const second = await takePoint(driver, repository, nextRequest())
+    await source.cluster.put('one', 'more')
+    const third = await takePoint(driver, repository, nextRequest())
+    const [one = '', two = '', three = ''] = [first, second, third].map(({ consistency }) => consistency.snapshot ?? '')
+    expect(await names()).toEqual([one, two, three])
+    const clean = (dryRun = false) => driver.expireSnapshots?.(contextFor(), { keep: '7d', good: [first, third], dryRun })
+    expect(await clean()).toEqual({ removed: 0, unproved: 0 })
+    // Each a second younger: of equal age, the newest would be whichever the file system lists last.
+    for (const [age, name] of [one, two, three].entries()) await utimes(join(folder, name), age + 1, age + 1)
+    expect(await clean(true)).toEqual({ removed: 1, unproved: 1 })
+    expect(await names()).toEqual([one, two, three])
+    expect(await clean()).toEqual({ removed: 1, unproved: 1 })
+    expect(await names()).toEqual([two, three])
+    expect(await clean()).toEqual({ removed: 0, unproved: 1 })
   })
 })

@@ -1,22 +1,29 @@
-import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { createVerifier } from '../../src/catalog/signing.ts'
+import { dirname, join } from 'node:path'
+import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { createCopyActivities } from '../../activities/copies.ts'
+import { createRecoverActivities } from '../../activities/recover.ts'
+import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
+import { configSchema } from '../../src/config/schema.ts'
+import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
 import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
 import { wayFrom } from '../../src/drivers/raft-cluster/wal.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
+import { createFolderStore } from '../../src/storage/folder.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/storage/memory.ts'
 import { readAll } from '../../src/storage/store.ts'
 import { type Held, heldIn } from '../../src/wal/contents.ts'
 import { copyWal } from '../../src/wal/copy.ts'
 import { pushWal } from '../../src/wal/push.ts'
 import { removeWal } from '../../src/wal/remove.ts'
+import { createServices } from '../../workers/services.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { SIGNING, signer } from '../support/catalog.ts'
+import { inActivity } from '../support/activity.ts'
+import { catalogOn, signer, SIGNING, verifier } from '../support/catalog.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
 
 let repository: Repository
@@ -35,11 +42,9 @@ const archivedThrough = async (index: number) =>
     what: `entry ${index} to be archived`,
   })
 
+// One cluster writes the archive for all tests. Each test starts with a copy of that archive.
 beforeAll(async () => {
   repository = await openRepository()
-})
-afterAll(() => rm(repository.dir, { recursive: true, force: true }))
-beforeEach(async () => {
   root = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
   archive = join(root, 'archive')
   await mkdir(archive)
@@ -52,10 +57,16 @@ beforeEach(async () => {
   wanted = { time, contents: await source.contents() }
   const { index } = await put(await source.leader(), 'orders/1', 'a mistake')
   await archivedThrough(index)
-}, 120_000)
-afterEach(async () => {
-  await source.remove()
-  await rm(root, { recursive: true, force: true })
+  await cp(archive, join(root, 'original'), { recursive: true, preserveTimestamps: true })
+})
+beforeEach(async () => {
+  await driver.destroy({ dir: scratch() })
+  await rm(archive, { recursive: true })
+  await cp(join(root, 'original'), archive, { recursive: true, preserveTimestamps: true })
+})
+afterAll(async () => {
+  await source?.remove()
+  for (const folder of [root, repository?.dir]) if (folder) await rm(folder, { recursive: true, force: true })
 })
 
 describe('recovery to a moment', { timeout: 240_000 }, () => {
@@ -67,41 +78,6 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const addr = await readFile(join(scratch(), 'node.json'), 'utf8')
     expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
     await driver.destroy({ dir: target.dir })
-  })
-
-  it('brings the live cluster there, once it has an archive of its own for what follows', async () => {
-    const live = driver.live as LiveRestore
-    const confirm = await live.fingerprint()
-    const choice = { to: wanted.time }
-    await expect(live.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
-    const next = `${archive}-2`
-    await mkdir(next)
-    const moved = await source.driver({ wal: { dir: next } })
-    const over = moved.live as LiveRestore
-    await expect(over.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
-    for (const { dir } of source.cluster.nodes) {
-      const file = join(dir, 'etc', 'config.toml')
-      await writeFile(file, (await readFile(file, 'utf8')).replaceAll(`${archive}/`, `${next}/`))
-    }
-    await over.check(manifest, confirm, choice)
-    const held = (await readdir(archive)).sort()
-    const { oid } = await over.restoreAside(contextFor(), manifest, artifacts(), { dir: scratch(), choice })
-    await over.swap(manifest, confirm, oid, {
-      context: contextFor(),
-      source: artifacts(),
-      dir: scratch(),
-      choice,
-    })
-    for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(wanted.contents)
-    await put(await source.leader(), 'orders/1', 'life goes on')
-    await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, what: 'the new archive to get segments' })
-    expect((await readdir(archive)).sort()).toEqual(held)
-
-    // Points of now go with the new archive; with the old one there is no way from them, and they say so.
-    expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
-    const mixed = await takePoint(driver, repository, nextRequest())
-    expect(mixed.warnings).toEqual([expect.stringContaining('Set another archive')])
-    await expect(driver.plan?.({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
   it('is refused across a gap, before the point, and where the archive ends too early', async () => {
@@ -143,7 +119,6 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
 
   /** The archive as `holdfast wal-push` would have filled it, and the source on it. */
   async function shipped() {
-    const verifier = createVerifier({ [SIGNING.keyId]: SIGNING.publicKey })
     const shop = { archive: 'shop', store: createMemoryStore(), verifier, identityFile: repository.identity.file }
     const pushing = { ...shop, signer, recipients: [repository.identity.recipient], compressionLevel: 3 }
     for (const name of await readdir(archive)) await pushWal(pushing, join(archive, name))
@@ -230,6 +205,94 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const [needle] = held.filter(({ name }) => !go.includes(name))
     await removeWal(shop, needle ? [needle] : [])
     await expect(named.plan?.({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
+  })
+
+  it('is reached by the copy of a point and the copy of the log, and what came after the copying is refused', async () => {
+    const dir = join(root, 'copies')
+    for (const folder of ['hot', 'dr', 'scratch']) await mkdir(join(dir, folder), { recursive: true })
+    const { identity } = repository
+    const config = configSchema.parse({
+      repositories: { hot: await initFolderRepository(join(dir, 'hot')), dr: await initFolderRepository(join(dir, 'dr')) },
+      encryption: { recipients: [identity.recipient], identityFile: identity.file, check: false },
+      signing: { keyId: SIGNING.keyId, publicKeys: { [SIGNING.keyId]: SIGNING.publicKey } },
+      archives: { shop: { repository: 'hot' } },
+      sources: { orders: { ...source.config({ wal: { archive: 'shop' } }), copies: ['dr'], scratchDir: join(dir, 'scratch') } },
+    })
+    const hot = await createFolderStore(join(dir, 'hot'))
+    for (const { key } of manifest.artifacts) await hot.put(key, await readAll(repository.store, key), { ifAbsent: true })
+    await catalogOn(hot).publishManifest({ ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } })
+    const { time } = wanted
+    const shop = {
+      archive: 'shop',
+      store: hot,
+      verifier,
+      signer,
+      recipients: [identity.recipient],
+      compressionLevel: 3,
+    }
+    for (const name of await readdir(archive)) await pushWal(shop, join(archive, name))
+
+    const services = createServices(config, {} as never)
+    const copies = createCopyActivities(services)
+    await inActivity(() => copies.copyPoint({ source: 'orders', to: 'dr', id: manifest.id }))
+    expect(await inActivity(() => copies.copyLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
+    await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
+
+    // As a worker that starts after the disaster.
+    const later = createRecoverActivities(createServices(config, {} as never))
+    const recover = async (to: PitrTarget) => {
+      const { repository, ...base } = await inActivity(() => later.planRecovery({ source: 'orders', target: to }))
+      const input = { source: 'orders', target: to, into: 'beside', tables: [], base, instance: 'pitr-copy', workflowId: 'w', runId: 'r' }
+      return inActivity(() => later.recoverToPoint({ ...input, ...(repository !== undefined && { repository }) }))
+    }
+    const report = await recover({ time })
+    expect(report).toMatchObject({ base: manifest.id, stoppedAt: { time }, notes: [expect.stringContaining('read from its copy in dr')] })
+    const addr = await readFile(join(dirname(report.connection), 'node.json'), 'utf8')
+    expect(await source.contents({ url: `http://${addr}` })).toBe(wanted.contents)
+    await driver.destroy({ dir: dirname(report.connection) })
+    // The end of the copy is not known to be that of the log.
+    const end = await recover({ latest: true })
+    expect(end).not.toHaveProperty('notes')
+    expect(end.warnings).toEqual([expect.stringContaining('read from its copy in dr')])
+    await driver.destroy({ dir: dirname(end.connection) })
+    const after = new Date(Date.now() + 600_000).toISOString()
+    await expect(recover({ time: after })).rejects.toMatchObject({ code: 'TARGET_NOT_REACHED' })
+  })
+
+  // Last, because it replaces the data and the archive of the cluster.
+  it('brings the live cluster there, once it has an archive of its own for what follows', async () => {
+    const live = driver.live as LiveRestore
+    const confirm = await live.fingerprint()
+    const choice = { to: wanted.time }
+    await expect(live.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
+    const next = `${archive}-2`
+    await mkdir(next)
+    const moved = await source.driver({ wal: { dir: next } })
+    const over = moved.live as LiveRestore
+    await expect(over.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
+    for (const { dir } of source.cluster.nodes) {
+      const file = join(dir, 'etc', 'config.toml')
+      await writeFile(file, (await readFile(file, 'utf8')).replaceAll(`${archive}/`, `${next}/`))
+    }
+    await over.check(manifest, confirm, choice)
+    const held = (await readdir(archive)).sort()
+    const { oid } = await over.restoreAside(contextFor(), manifest, artifacts(), { dir: scratch(), choice })
+    await over.swap(manifest, confirm, oid, {
+      context: contextFor(),
+      source: artifacts(),
+      dir: scratch(),
+      choice,
+    })
+    for (const node of source.cluster.nodes) expect(await source.contents(node)).toBe(wanted.contents)
+    await put(await source.leader(), 'orders/1', 'life goes on')
+    await until(async () => (await readdir(next)).length > 0, { timeoutMs: 30_000, what: 'the new archive to get segments' })
+    expect((await readdir(archive)).sort()).toEqual(held)
+
+    // Points of now go with the new archive; with the old one there is no way from them, and they say so.
+    expect((await takePoint(moved, repository, nextRequest())).inventory?.['wal']).toEqual({ archive: next })
+    const mixed = await takePoint(driver, repository, nextRequest())
+    expect(mixed.warnings).toEqual([expect.stringContaining('Set another archive')])
+    await expect(driver.plan?.({ latest: true }, [mixed])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 })
 

@@ -52,9 +52,12 @@ export const nodesFor = (cluster: Neumann) =>
     ]),
   )
 
+/** Few heartbeats, and no election unless the leader is stopped. */
+const RAFT = { heartbeat_ms: 250, election_ms: 600, grace_ms: 120_000 }
+
 export async function openClusterSource(options: NeumannOptions = {}): Promise<ClusterSource> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-raft-'))
-  const cluster = await startNeumann({ raft: { heartbeat_ms: 50, election_ms: 400 }, dir: join(dir, 'cluster'), ...options })
+  const cluster = await startNeumann({ raft: RAFT, dir: join(dir, 'cluster'), ...options })
   const config = (more?: object) => configFor(cluster, more)
   // By the source's own view: after a restore the nodes are those that the service started.
   const leader = async () => {

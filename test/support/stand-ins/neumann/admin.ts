@@ -2,6 +2,7 @@
 import { parseArgs } from 'node:util'
 import { type Checked, checkFiles } from './check.ts'
 import { replay } from './replay.ts'
+import { send } from './request.ts'
 
 const USAGE = `neumann-admin [--addr HOST:PORT] <command>
   cluster-info | cluster-status | stats | verify-checksums | pause-writes | resume-writes
@@ -36,10 +37,10 @@ interface Info {
 }
 
 async function ask<T>(method: 'GET' | 'POST', path: string, addr = values.addr): Promise<T> {
-  const reply = await fetch(`http://${addr.replace(/^http:\/\//, '')}${path}`, { method }).catch((error: Error) => {
-    throw new Error(`${addr} does not answer: ${String((error.cause as Error | undefined)?.message ?? error.message)}`)
+  const reply = await send(`http://${addr.replace(/^http:\/\//, '')}${path}`, method).catch((error: Error) => {
+    throw new Error(`${addr} does not answer: ${error.message}`)
   })
-  const body = (await reply.json()) as T & { error?: string }
+  const body = JSON.parse(reply.text) as T & { error?: string }
   if (!reply.ok) throw new Error(body.error ?? `HTTP ${reply.status}`)
   return body
 }

@@ -11,7 +11,14 @@ export interface Config {
   node: { id: number }
   /** Every node of the cluster, this one among them. */
   cluster: { members: Member[] }
-  raft: { heartbeat_ms: number; election_ms: number; snapshot_entries: number; snapshot_ms: number }
+  raft: {
+    heartbeat_ms: number
+    election_ms: number
+    /** How long a node that is slow, but accepts connections, keeps its role. With 0, only `election_ms` counts. */
+    grace_ms: number
+    snapshot_entries: number
+    snapshot_ms: number
+  }
   wal: {
     /** Run for each closed segment until it exits 0: %p is its path, %f its name. Empty: segments are not archived. */
     archive_command: string
@@ -22,7 +29,7 @@ export interface Config {
 }
 
 const DEFAULTS = {
-  raft: { heartbeat_ms: 100, election_ms: 1000, snapshot_entries: 10_000, snapshot_ms: 0 },
+  raft: { heartbeat_ms: 100, election_ms: 1000, grace_ms: 0, snapshot_entries: 10_000, snapshot_ms: 0 },
   wal: { archive_command: '', archive_timeout: 60, segment_bytes: 1_048_576 },
 }
 

@@ -43,7 +43,7 @@ function routesOf(node: Node): Record<string, Route> {
       return node.raft.onInstall(JSON.parse(text.slice(0, end)) as Append, text.slice(end + 1))
     },
     'POST /_stand-in/fault': (call) => {
-      node.faults.current = json<Fault>(call)
+      node.faults.order(json<Fault>(call))
       return {}
     },
   }

@@ -52,6 +52,11 @@ export class Raft {
   get leaderAddr(): string | undefined {
     return addrOf(this.folder.config.cluster.members, this.leader)
   }
+  /** How long a follower may be silent before its leader counts it as lost. */
+  get silenceMs(): number {
+    const { election_ms, grace_ms } = this.folder.config.raft
+    return Math.max(election_ms, grace_ms)
+  }
   get status(): Standing {
     return { id: this.id, cluster: this.folder.state.cluster, last: this.folder.log.last, leader: this.leader ?? null }
   }
@@ -61,17 +66,32 @@ export class Raft {
   }
 
   private tick(): void {
-    const { election_ms } = this.folder.config.raft
-    const late = this.waiting.filter(({ since }) => performance.now() - since > ACKNOWLEDGE_MS)
+    const { election_ms, grace_ms } = this.folder.config.raft
+    const late = this.waiting.filter(({ since }) => performance.now() - since > Math.max(ACKNOWLEDGE_MS, grace_ms))
     this.giveUp(late, 'not acknowledged by a majority in time: its outcome is unknown')
     if (this.replication) {
       this.replication.send()
       // A leader that hears of no majority may have been replaced: it must not go on as one.
-      if (this.replication.heardWithin(election_ms) + 1 < this.majority) this.follow(undefined)
-    } else if (performance.now() - this.heardAt > election_ms) {
-      this.leader = undefined
-      if (hasItsMembers(this.folder)) void this.stand()
+      if (this.replication.heardWithin(this.silenceMs) + 1 < this.majority) this.follow(undefined)
+    } else if (performance.now() - this.heardAt > election_ms) void this.onElectionTimeout()
+  }
+
+  private async onElectionTimeout(): Promise<void> {
+    const { raft, cluster } = this.folder.config
+    const leader = cluster.members.find(({ id }) => id === this.leader)
+    if (leader && raft.grace_ms > 0) {
+      const heardAt = performance.now()
+      this.heardAt = heardAt
+      const status = await this.ask<Standing>(leader, '/raft/status')
+      if (status?.leader === leader.id || this.heardAt !== heardAt) return
     }
+    this.leader = undefined
+    if (hasItsMembers(this.folder)) await this.stand()
+  }
+
+  /** Sends a request to a peer. Undefined if the peer refuses it or does not answer in time. */
+  ask<T>(peer: Member, path: string, body?: unknown, timeoutMs = 1000): Promise<T | undefined> {
+    return ask<T>(peer, path, body, Math.max(timeoutMs, this.folder.config.raft.grace_ms))
   }
 
   /** Resolves once a majority has the entry; rejects where that is not so in time, and then nobody knows. */
@@ -119,7 +139,7 @@ export class Raft {
     this.standing = true
     try {
       const { state, dir, log } = this.folder
-      const others = (await Promise.all(this.peers.map((peer) => ask<Standing>(peer, '/raft/status')))).filter(
+      const others = (await Promise.all(this.peers.map((peer) => this.ask<Standing>(peer, '/raft/status')))).filter(
         (other) => other !== undefined,
       )
       // Somebody may have won while the others were asked.
@@ -127,7 +147,7 @@ export class Raft {
       Object.assign(state, { term: state.term + 1, votedFor: this.id })
       writeState(dir, state)
       const vote: Vote = { cluster: state.cluster ?? '', term: state.term, candidate: this.id, last: log.last }
-      const votes = await Promise.all(this.peers.map((peer) => ask<Voted>(peer, '/raft/vote', vote)))
+      const votes = await Promise.all(this.peers.map((peer) => this.ask<Voted>(peer, '/raft/vote', vote)))
       const newer = votes.find((voted) => voted && voted.term > vote.term)
       if (newer) return this.follow(undefined, newer.term)
       if (state.term === vote.term && votes.filter((voted) => voted?.granted).length + 1 >= this.majority) this.lead()

@@ -2,7 +2,7 @@
 import { readFileSync } from 'node:fs'
 import type { Member } from './config.ts'
 import type { Raft } from './raft.ts'
-import { type Append, type Appended, ask } from './rpc.ts'
+import type { Append, Appended } from './rpc.ts'
 import { snapshotFiles } from './snapshot.ts'
 
 interface Follower {
@@ -55,7 +55,7 @@ export class Replication {
     const { log } = this.raft.folder
     const install = follower.next <= log.base.index
     const append = this.appendFrom(install ? log.last.index + 1 : follower.next)
-    const reply = install ? await this.install(follower, append) : await ask<Appended>(follower.member, '/raft/append', append)
+    const reply = install ? await this.install(follower, append) : await this.raft.ask<Appended>(follower.member, '/raft/append', append)
     if (!reply || !this.current) return false
     if (reply.term > this.term) {
       this.raft.follow(undefined, reply.term)
@@ -91,7 +91,7 @@ export class Replication {
 
   private install({ member }: Follower, append: Append): Promise<Appended | undefined> {
     const file = snapshotFiles(this.raft.folder.dir).at(-1)
-    return ask<Appended>(member, '/raft/install', `${JSON.stringify(append)}\n${file ? readFileSync(file, 'utf8') : ''}`, 10_000)
+    return this.raft.ask<Appended>(member, '/raft/install', `${JSON.stringify(append)}\n${file ? readFileSync(file, 'utf8') : ''}`, 10_000)
   }
 
   /** Commits what a majority has, this node among it. */
@@ -103,14 +103,12 @@ export class Replication {
   }
 
   get heldByAll(): number {
-    const { election_ms } = this.raft.folder.config.raft
-    const heard = this.followers.filter(({ heardAt }) => performance.now() - heardAt <= election_ms)
+    const heard = this.followers.filter(({ heardAt }) => performance.now() - heardAt <= this.raft.silenceMs)
     return Math.min(this.raft.commit, ...heard.map(({ match }) => match))
   }
 
   get health(): { id: number; addr: string; healthy: boolean; match: number }[] {
-    const { election_ms } = this.raft.folder.config.raft
-    const healthy = ({ heardAt, match }: Follower) => match > 0 && performance.now() - heardAt <= election_ms
+    const healthy = ({ heardAt, match }: Follower) => match > 0 && performance.now() - heardAt <= this.raft.silenceMs
     return this.followers.map((follower) => ({ ...follower.member, healthy: healthy(follower), match: follower.match }))
   }
 }

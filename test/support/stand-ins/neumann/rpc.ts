@@ -1,6 +1,7 @@
 /** What nodes say to each other, over HTTP. */
 import type { Member } from './config.ts'
 import type { Entry, Place } from './entry.ts'
+import { send } from './request.ts'
 
 export interface Append {
   cluster: string
@@ -38,12 +39,11 @@ export interface Standing {
 }
 
 /** Undefined where the node does not answer, or refuses. */
-export async function ask<T>(member: Member, path: string, body?: unknown, timeoutMs = 1000): Promise<T | undefined> {
+export async function ask<T>(member: Member, path: string, body: unknown, timeoutMs: number): Promise<T | undefined> {
   try {
-    const init = body === undefined ? {} : { method: 'POST', body: typeof body === 'string' ? body : JSON.stringify(body) }
-    const reply = await fetch(`http://${member.addr}${path}`, { ...init, signal: AbortSignal.timeout(timeoutMs) })
-    const text = await reply.text()
-    return reply.ok ? (JSON.parse(text) as T) : undefined
+    const text = body === undefined || typeof body === 'string' ? body : JSON.stringify(body)
+    const reply = await send(`http://${member.addr}${path}`, text === undefined ? 'GET' : 'POST', text, AbortSignal.timeout(timeoutMs))
+    return reply.ok ? (JSON.parse(reply.text) as T) : undefined
   } catch {
     return undefined
   }

@@ -38,7 +38,8 @@ export class Snapshotter {
     const { folder } = this.raft
     try {
       const { snapshot, snapshotMs } = this.faults.current
-      await pause(snapshotMs ?? folder.config.raft.snapshot_ms, undefined, { ref: false })
+      if (snapshot === 'held') await this.faults.nextOrder()
+      else await pause(snapshotMs ?? folder.config.raft.snapshot_ms, undefined, { ref: false })
       if (snapshot === 'fails') throw new Error('snapshot failed: input/output error')
       this.faults.checkDisk()
       keepSnapshot(folder.dir, text, place)
