@@ -1,27 +1,35 @@
-import { mkdir, readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { mkdir, mkdtemp, readFile, rm, symlink, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { parse } from 'yaml'
 import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
 import { canonicalBytes } from '../../src/catalog/canonical.ts'
+import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { UserAssertion } from '../../src/drivers/driver.ts'
-import { History } from '../../src/temporal/messages.ts'
+import type { Target, UserAssertion } from '../../src/drivers/driver.ts'
 import { readBundle } from '../../src/drivers/temporal/read-bundle.ts'
+import { CHOICES } from '../../src/drivers/temporal/recreate.ts'
+import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
+import { History } from '../../src/temporal/messages.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { openTemporalBench, type TemporalBench } from '../support/temporal.ts'
 
 let bench: TemporalBench
+/** A full point of the unchanged sample. */
+let first: Manifest
 beforeAll(async () => {
   bench = await openTemporalBench()
-}, 120_000)
+  first = await bench.take()
+})
 afterAll(() => bench?.close())
 
-const prove = async (manifest: Manifest, assertions: UserAssertion[] = []) => {
+const prove = async (manifest: Manifest) => {
   const dir = join(bench.scratch, 'proof')
   const driver = bench.driver()
   const { target } = await driver.restore(contextFor(), manifest, bench.source, { dir })
-  return driver.verify(contextFor(), manifest, target, { depth: 'full', assertions }).finally(() => driver.destroy({ dir }))
+  return driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }).finally(() => driver.destroy({ dir }))
 }
 const order = async (workflowId: string): Promise<void> => {
   const { client } = bench.sample
@@ -30,7 +38,7 @@ const order = async (workflowId: string): Promise<void> => {
     const query = `WorkflowId = "${workflowId}" AND ExecutionStatus = "Completed"`
     return String((await client.workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query })).count) === '1'
   }
-  await until(closed, { timeoutMs: 30_000, what: 'the run to be listed' })
+  await until(closed, { timeoutMs: 90_000, everyMs: 250, what: 'the run to be listed' })
 }
 const own = ({ id, artifacts }: Manifest) => artifacts.filter(({ key }) => key.includes(`/${id}/`)).map(({ part }) => part)
 /** Maps of the API come in any order. */
@@ -42,10 +50,10 @@ const allOf = async <T>(items: AsyncIterable<T>): Promise<T[]> => {
 }
 const runIds = (lines: { runId: string }[]) => lines.map(({ runId }) => runId).sort()
 
-describe('a point', { timeout: 120_000 }, () => {
+describe('a point', () => {
   it('holds every run once, by how it ended; no open one is taken for closed', async () => {
     const manifest = await bench.take(undefined, {}, { histories: 7, bytes: 1_000_000 })
-    await bench.restored(manifest, async ({ lines }) => {
+    await bench.withHistories(manifest, async ({ lines }) => {
       const kinds = Object.groupBy(lines, ({ part, status }) => `${part.startsWith('open/') ? 'open' : 'closed'} ${status}`)
       const counts = Object.fromEntries(Object.entries(kinds).map(([kind, of]) => [kind, of?.length]))
       expect(counts).toEqual({
@@ -63,9 +71,8 @@ describe('a point', { timeout: 120_000 }, () => {
   })
 
   it('holds each history as the server gives it', async () => {
-    const manifest = await bench.take()
     const { client } = bench.sample
-    await bench.restored(manifest, async ({ dir, lines }) => {
+    await bench.withHistories(first, async ({ dir, lines }) => {
       for (const { part, workflowId, runId } of lines.filter((line) => /^(refund-1|countdown|anna\/reminder)$/.test(line.workflowId))) {
         const at = lines.filter((line) => line.part === part).findIndex((line) => line.runId === runId)
         const bundle = await allOf(readBundle(join(dir, 'histories', part)))
@@ -79,7 +86,7 @@ describe('a point', { timeout: 120_000 }, () => {
     const { client } = bench.sample
     const handle = await client.workflow.start('reminder', { workflowId: 'ends-meanwhile', taskQueue: 'shop', args: ['x'] })
     const listed = () => client.workflow.count('WorkflowId = "ends-meanwhile"')
-    await until(async () => (await listed()).count === 1, { timeoutMs: 30_000, what: 'the run to be listed' })
+    await until(async () => (await listed()).count === 1, { timeoutMs: 90_000, everyMs: 250, what: 'the run to be listed' })
     let ended: Promise<unknown> | undefined
     const context = contextFor(({ phase }) => {
       if (phase === 'open runs') ended ??= handle.terminate('meanwhile')
@@ -87,7 +94,9 @@ describe('a point', { timeout: 120_000 }, () => {
     })
     const manifest = await takePoint(bench.driver(), bench.repository, nextRequest(), context)
     await ended
-    const found = await bench.restored(manifest, async ({ lines }) => lines.filter(({ runId }) => runId === handle.firstExecutionRunId))
+    const found = await bench.withHistories(manifest, async ({ lines }) =>
+      lines.filter(({ runId }) => runId === handle.firstExecutionRunId),
+    )
     expect(found.length).toBeGreaterThan(0)
     expect(failures(await prove(manifest))).toEqual([])
   })
@@ -98,16 +107,11 @@ describe('a point', { timeout: 120_000 }, () => {
     expect(manifest.artifacts.filter(({ part }) => part.startsWith('open/'))).toEqual([])
     expect(failures(await prove(manifest))).toEqual([])
   })
-
-  it('says in its proof that nothing was replayed, where no assertion names code', async () => {
-    const found = (await prove(await bench.take())).find(({ name }) => name === 'replayability')
-    expect(found?.actual).toMatch(/only their structure/)
-  })
 })
 
-describe('an incremental', { timeout: 120_000 }, () => {
+describe('an incremental', () => {
   it('takes over the bundles of its base by their keys, and adds what ended since', async () => {
-    const full = await bench.take()
+    const full = first
     await order('later-1')
     const next = await bench.take(full)
     const closed = full.artifacts.filter(({ part }) => part.startsWith('closed/'))
@@ -118,7 +122,10 @@ describe('an incremental', { timeout: 120_000 }, () => {
     await order('later-2')
     const last = await bench.take(next)
     const everything = await bench.take()
-    const [a, b] = [await bench.restored(last, async ({ lines }) => lines), await bench.restored(everything, async ({ lines }) => lines)]
+    const [a, b] = [
+      await bench.withHistories(last, async ({ lines }) => lines),
+      await bench.withHistories(everything, async ({ lines }) => lines),
+    ]
     expect(runIds(a)).toEqual(runIds(b))
     expect(a.map(({ workflowId }) => workflowId)).toEqual(expect.arrayContaining(['later-1', 'later-2']))
     expect(failures(await prove(last))).toEqual([])
@@ -130,26 +137,26 @@ describe('an incremental', { timeout: 120_000 }, () => {
     expect(full.artifacts.filter(({ part }) => part.startsWith('closed/'))).toEqual([])
     const next = await bench.take(full, settle)
     expect(own(next).sort()).toEqual(next.artifacts.map(({ part }) => part).sort())
-    expect(await bench.restored(next, async ({ lines }) => runIds(lines))).toEqual(
-      await bench.restored(full, async ({ lines }) => runIds(lines)),
+    expect(await bench.withHistories(next, async ({ lines }) => runIds(lines))).toEqual(
+      await bench.withHistories(full, async ({ lines }) => runIds(lines)),
     )
   })
 
   it('keeps runs that the namespace has forgotten meanwhile', async () => {
-    const full = await bench.take()
+    const full = first
     const { workflowService } = bench.sample.client
     const gone = async () =>
       String((await workflowService.countWorkflowExecutions({ namespace: NAMESPACE, query: 'WorkflowId = "order-3"' })).count) === '0'
     await workflowService.deleteWorkflowExecution({ namespace: NAMESPACE, workflowExecution: { workflowId: 'order-3' } })
-    await until(gone, { timeoutMs: 60_000, what: 'the run to be gone' })
+    await until(gone, { timeoutMs: 120_000, everyMs: 250, what: 'the run to be gone' })
     const holds = (manifest: Manifest) =>
-      bench.restored(manifest, async ({ lines }) => lines.some(({ workflowId }) => workflowId === 'order-3'))
+      bench.withHistories(manifest, async ({ lines }) => lines.some(({ workflowId }) => workflowId === 'order-3'))
     expect(await holds(await bench.take(full))).toBe(true)
     expect(await holds(await bench.take())).toBe(false)
   })
 })
 
-describe('replay', { timeout: 120_000 }, () => {
+describe('replay', () => {
   const code = () => join(bench.scratch, 'code')
   const changed = async (change: (text: string) => string): Promise<string> => {
     await rm(code(), { recursive: true, force: true })
@@ -160,15 +167,23 @@ describe('replay', { timeout: 120_000 }, () => {
     await writeFile(file, change(await readFile(workflowsPath, 'utf8')))
     return file
   }
-  const ask = async (manifest: Manifest, path: string, more: object = {}) => {
-    const found = await prove(manifest, [{ name: 'replay', replay: { workflowsPath: path, ...more } }])
-    return found.find(({ name }) => name === 'replay')
-  }
+  let target: Target
+  beforeAll(async () => {
+    const dir = join(bench.scratch, 'replay')
+    ;({ target } = await bench.driver().restore(contextFor(), first, bench.source, { dir }))
+    return () => bench.driver().destroy({ dir })
+  })
+  const verify = (assertions: UserAssertion[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', assertions })
+  const ask = async (path: string, more: object = {}) =>
+    (await verify([{ name: 'replay', replay: { workflowsPath: path, ...more } }])).find(({ name }) => name === 'replay')
+
+  it('says in its proof that nothing was replayed, where no assertion names code', async () => {
+    expect((await verify([])).find(({ name }) => name === 'replayability')?.actual).toMatch(/only their structure/)
+  })
 
   it('is green with the code that made the histories, of every type', async () => {
-    const manifest = await bench.take()
-    expect(await ask(manifest, workflowsPath, { sample: 12 })).toMatchObject({ ok: true, expected: expect.stringMatching(/^12 histories/) })
-    expect(await ask(manifest, await changed((text) => `${text}\n// a comment\n`), { sample: 5 })).toMatchObject({ ok: true })
+    const file = await changed((text) => `${text}\n// a comment\n`)
+    expect(await ask(file, { sample: 12 })).toMatchObject({ ok: true, expected: expect.stringMatching(/^12 histories/) })
   })
 
   it('is red, with the run and the reason, where the code has become another', async () => {
@@ -177,10 +192,53 @@ describe('replay', { timeout: 120_000 }, () => {
         .replace("await sleep('365 days')", "await sleep('1 day'); await condition(() => false, '2 days')")
         .replace('executeChild(reminder', "sleep('1s'); await executeChild(reminder"),
     )
-    const found = await ask(await bench.take(), file)
+    const found = await ask(file)
     expect(found).toMatchObject({
       ok: false,
       actual: expect.stringMatching(/subscription subscription-(anna|boris)\/[0-9a-f-]+: .*[Nn]ondetermin/),
     })
+  })
+})
+
+const readme = await readFile('src/drivers/temporal/README.md', 'utf8')
+const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
+
+describe('the README of temporal', () => {
+  let dir: string
+  beforeAll(async () => {
+    dir = await mkdtemp(join(tmpdir(), 'holdfast-temporal-readme-'))
+  })
+  afterAll(async () => {
+    if (dir) await rm(dir, { recursive: true, force: true })
+  })
+
+  it('shows a configuration that holds', () => {
+    const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
+    expect(sourceSchema.parse(sources['workflows'])).toMatchObject({ driver: 'temporal', namespace: 'shop', settle: '1m' })
+  })
+
+  it('names every part that a restore can be asked for', () => {
+    for (const choice of CHOICES) expect(readme).toContain(`\`${choice}\``)
+  })
+
+  it('shows an event of a history with nothing but age, zstd, node and the published messages', async () => {
+    for (const part of ['closed/000001.histories', 'closed/000001.index.ndjson']) {
+      const key = first.artifacts.find((artifact) => artifact.part === part)?.key ?? ''
+      const chunks: Buffer[] = []
+      for await (const chunk of await bench.repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
+      await writeFile(join(dir, `${part.slice('closed/'.length)}.zst.age`), Buffer.concat(chunks))
+    }
+    await writeFile(join(dir, 'identity.txt'), await readFile(bench.repository.identity.file))
+    await writeFile(join(dir, 'show.mjs'), block('js'))
+    await symlink(resolve('node_modules'), join(dir, 'node_modules'))
+    const unpack = block('sh').replace(/^node .*$/m, '')
+    const { stdout } = await run({ program: 'sh', args: ['-e', '-c', unpack], cwd: dir })
+    const found = /^\s*(\d+)\s+(\{.*"workflowId":"order-7".*)$/m.exec(stdout)
+    const line = JSON.parse(found?.[2] ?? '{}') as { events: number; runId: string }
+    const shown = await run({ program: process.execPath, args: ['show.mjs', 'bundle', found?.[1] ?? ''], cwd: dir })
+    const events = shown.stdout.trimEnd().split('\n')
+    expect(events).toHaveLength(line.events)
+    expect(events[0]).toContain(line.runId)
+    expect(events.at(-1)).toContain('EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED')
   })
 })

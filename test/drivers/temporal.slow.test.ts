@@ -1,14 +1,25 @@
-import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { Connection } from '@temporalio/client'
-import { NAMESPACE, openTemporalSample, workflowsPath } from '../../scripts/sources/temporal.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import { Client, Connection } from '@temporalio/client'
+import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
+import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
+import type { Manifest } from '../../src/core/records.ts'
+import type { LiveRestore, RestoreChoice, SourceDriver, Target } from '../../src/drivers/driver.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
-import { temporalSource } from '../../src/drivers/temporal/config.ts'
-import { createTemporal } from '../../src/drivers/temporal/index.ts'
 import { until } from '../../src/process/wait.ts'
-import { describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
+import { placeOf } from '../../src/temporal/namespace-session.ts'
+import { contextFor, describeDriver, type DriverHarness, failures, type Tampering } from '../conformance/driver.ts'
+import { openTemporalBench, schedulesOf, type TemporalBench } from '../support/temporal.ts'
+
+// No test changes the sample.
+let bench: TemporalBench
+let point: Manifest
+beforeAll(async () => {
+  bench = await openTemporalBench()
+  point = await bench.take()
+})
+afterAll(() => bench?.close())
 
 const on = async (target: Target, work: (connection: Connection, namespace: string) => Promise<unknown>): Promise<void> => {
   const connection = await Connection.connect({ address: target.connection })
@@ -18,7 +29,8 @@ const on = async (target: Target, work: (connection: Connection, namespace: stri
 /** The list of schedules lags behind. */
 const untilListed = ({ workflowService }: Connection, namespace: string, count: number) =>
   until(async () => (await workflowService.listSchedules({ namespace, maximumPageSize: 100 })).schedules.length === count, {
-    timeoutMs: 30_000,
+    timeoutMs: 90_000,
+    everyMs: 250,
     what: `${count} schedules in the list`,
   })
 
@@ -82,18 +94,14 @@ async function leaks(target: Target): Promise<string[]> {
 }
 
 async function openHarness(): Promise<DriverHarness> {
-  const dir = await mkdtemp(join(tmpdir(), 'holdfast-temporal-sample-'))
-  const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  const sample = await openTemporalSample(dir)
-  const config = temporalSource.parse({ driver: 'temporal', repository: 'hot', ...sample.config })
-  const orchestrator = { address: sample.server.address, namespace: 'default' }
+  const { sample, scratch: scratchRoot } = bench
   const state = async () => {
     const { count } = await sample.client.workflowService.countWorkflowExecutions({ namespace: NAMESPACE })
     return `${await sample.contents()}\n${count} runs`
   }
   return {
     // Bundles of a few histories, so that there are several.
-    driver: createTemporal(config, { source: 'orders', secret: async (name) => name, orchestrator }, { histories: 7, bytes: 1_000_000 }),
+    driver: bench.driver({}, undefined, { histories: 7, bytes: 1_000_000 }),
     scratchRoot,
     state,
     leftovers: () => sample.leftovers(),
@@ -169,11 +177,267 @@ async function openHarness(): Promise<DriverHarness> {
       cut('a bundle that was cut off', 'open/000001.histories', /open runs$/),
       file('an altered index', 'open/000001.index.ndjson', 20, /open runs$/),
     ],
-    async close() {
-      await sample.close()
-      for (const folder of [dir, scratchRoot]) await rm(folder, { recursive: true, force: true })
-    },
+    close: async () => {},
   }
 }
 
 describeDriver('temporal', openHarness)
+
+/** The cluster to restore into. Each test has a namespace of its own there. */
+let other: TemporalServer
+let connection: Connection
+let client: Client
+let namespace: string
+let namespaces = 0
+beforeAll(async () => {
+  other = await startTemporal()
+  connection = await Connection.connect({ address: other.address })
+})
+afterAll(async () => {
+  await connection?.close()
+  await other?.stop()
+})
+beforeEach(() => {
+  namespace = `${NAMESPACE}-${++namespaces}`
+  client = new Client({ connection, namespace })
+})
+
+const there = (): SourceDriver => bench.driver({ address: other.address, namespace })
+const liveOf = (driver = there()): LiveRestore => driver.live as LiveRestore
+const looking = () => ({ context: contextFor(), source: bench.source })
+const filling = (choice: RestoreChoice, dir = 'aside') => ({ ...looking(), dir: join(bench.scratch, dir), choice })
+
+/** Staging starts a scratch server, and the swap uses nothing of it. So only one test for each choice of parts sets `staged`. */
+async function restore(choice: RestoreChoice = {}, { staged = false } = {}) {
+  const live = liveOf()
+  const confirm = await live.fingerprint()
+  await live.check(point, confirm, choice, looking())
+  if (staged) await live.restoreAside(contextFor(), point, bench.source, { dir: join(bench.scratch, 'aside'), choice })
+  return { confirm, ...(await live.swap(point, confirm, undefined, filling(choice))) }
+}
+
+const register = async (): Promise<void> => {
+  await client.workflowService.registerNamespace({ namespace, workflowExecutionRetentionPeriod: { seconds: 86_400 as never } })
+  const attributes = () =>
+    client.connection.operatorService.listSearchAttributes({ namespace }).then(
+      () => true,
+      () => false,
+    )
+  await until(attributes, { timeoutMs: 90_000, everyMs: 250, what: 'the namespace' })
+}
+const runs = async (query: string) => {
+  const { executions } = await client.workflowService.listWorkflowExecutions({ namespace, query, pageSize: 100 })
+  return executions
+}
+
+describe('a restore into a live namespace', () => {
+  it('is refused where the namespace is the one that runs it, whatever its address is called and whatever was confirmed', async () => {
+    const { address } = bench.sample.server
+    const own = { address: address.replace('127.0.0.1', 'localhost'), namespace: NAMESPACE }
+    const live = liveOf(bench.driver({}, own))
+    const before = await bench.sample.contents()
+    const refused = { code: 'SOURCE_UNFIT', message: expect.stringContaining('it runs this restore') }
+    const confirm = await live.fingerprint()
+    await expect(live.check(point, confirm, { mode: 'replace' }, looking())).rejects.toMatchObject(refused)
+    await expect(live.swap(point, confirm, undefined, filling({ mode: 'replace' }))).rejects.toMatchObject(refused)
+    expect(await bench.sample.contents()).toBe(before)
+  })
+
+  it('is refused without its fingerprint, which is not that of a namespace of the same name elsewhere', async () => {
+    namespace = NAMESPACE
+    await register()
+    const [here, elsewhere] = [await liveOf(bench.driver()).fingerprint(), await liveOf().fingerprint()]
+    expect(here).toMatch(/^[0-9a-f-]{36}\/[0-9a-f-]{36}$/)
+    expect(elsewhere).not.toBe(here)
+    await expect(liveOf().check(point, here, {}, looking())).rejects.toMatchObject({
+      code: 'CONFIRM_MISMATCH',
+      details: { fingerprint: elsewhere },
+    })
+    await expect(liveOf().swap(point, here, undefined, filling({}))).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    expect(await schedulesOf(client, namespace)).toEqual({})
+  })
+
+  it('makes the namespace where there is none, with every schedule paused and a note of how it was; again, it makes nothing', async () => {
+    const { confirm, notes } = await restore({}, { staged: true })
+    expect(confirm).toMatch(/\/-$/)
+    const { namespaceInfo, config } = await client.workflowService.describeNamespace({ namespace })
+    expect(namespaceInfo).toMatchObject({
+      description: 'orders and what becomes of them',
+      ownerEmail: 'shop@example.com',
+      data: { team: 'shop', tier: '1' },
+    })
+    expect(String(config?.workflowExecutionRetentionTtl?.seconds)).toBe('259200')
+    const found = await schedulesOf(client, namespace)
+    const marked = `restored by Holdfast from orders/${point.id}`
+    expect(Object.fromEntries(Object.entries(found).map(([id, { paused, notes: note }]) => [id, `${paused} ${note}`]))).toEqual({
+      report: `true ${marked}; running there`,
+      campaign: `true ${marked}; running there`,
+      cleanup: `true ${marked}; paused there, with the note: until the move is done`,
+    })
+    expect(notes).toContainEqual(expect.stringMatching(/^2 schedules are now paused. To start one: temporal schedule toggle .*--unpause/))
+    expect(notes).toContainEqual(expect.stringContaining('closed runs cannot be restored to a namespace'))
+    await liveOf().swap(point, confirm, undefined, filling({}))
+    expect(await schedulesOf(client, namespace)).toEqual(found)
+    expect(await runs('')).toEqual([])
+  })
+
+  it('a second time, makes again what was lost since the first', async () => {
+    const choice: RestoreChoice = { parts: ['schedules', 'open'], mode: 'upsert' }
+    await restore(choice, { staged: true })
+    await client.schedule.getHandle('campaign').delete()
+    await client.workflow.getHandle('subscription-anna').terminate('by mistake')
+    await liveOf().swap(point, await liveOf().fingerprint(), undefined, filling(choice, 'again'))
+    expect(await client.schedule.getHandle('campaign').describe()).toMatchObject({ scheduleId: 'campaign' })
+    expect((await client.workflow.getHandle('subscription-anna').describe()).status.name).toBe('RUNNING')
+  })
+
+  it('leaves a schedule that is there alone unless it may replace it, and refuses by default', async () => {
+    await register()
+    const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: 'shop' }
+    await client.schedule.create({ scheduleId: 'report', spec: { intervals: [{ every: '900d' }] }, action, state: { note: 'mine' } })
+    const mine = (await schedulesOf(client, namespace))['report']
+    await expect(restore()).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      message: expect.stringContaining('already has these schedules: report'),
+    })
+    expect(await schedulesOf(client, namespace)).toEqual({ report: mine })
+    const { notes } = await restore({ mode: 'upsert' })
+    const upserted = await schedulesOf(client, namespace)
+    expect(Object.keys(upserted).sort()).toEqual(['campaign', 'cleanup', 'report'])
+    expect(upserted['report']).toEqual(mine)
+    expect(notes).toContainEqual('1 existing schedules were not changed: report')
+    await restore({ mode: 'replace' })
+    const replaced = (await schedulesOf(client, namespace))['report']
+    expect(replaced).toMatchObject({ paused: true, notes: expect.stringContaining('running there') })
+    expect(replaced?.spec).toBe((await schedulesOf(bench.sample.client, NAMESPACE))['report']?.spec)
+  })
+
+  it('lets schedules run again that ran, and only those, where it is told to', async () => {
+    await restore({ parts: ['running-schedules'] }, { staged: true })
+    const found = await schedulesOf(client, namespace)
+    expect(Object.fromEntries(Object.entries(found).map(([id, { paused }]) => [id, paused]))).toEqual({
+      report: false,
+      campaign: false,
+      cleanup: true,
+    })
+  })
+
+  it('is refused where a search attribute has another type, before anything is made', async () => {
+    await register()
+    await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes: { Amount: 2 } })
+    const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' }, looking())
+    await expect(check).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'Amount' })
+    expect(await schedulesOf(client, namespace)).toEqual({})
+  })
+
+  it('starts open runs only where it is told to: as they were started, under new run ids, children left to them, and once', async () => {
+    const choice = { parts: ['open'] }
+    const { confirm, notes } = await restore(choice, { staged: true })
+    const started = async () => {
+      const open = await runs('ExecutionStatus = "Running"')
+      return open.map(({ execution, type }) => `${execution?.workflowId} ${type?.name} ${execution?.runId}`).sort()
+    }
+    await until(async () => (await started()).length === 2, { timeoutMs: 90_000, everyMs: 250, what: 'the runs to be listed' })
+    const found = await started()
+    expect(found.map((line) => line.split(' ').slice(0, 2).join(' '))).toEqual([
+      'subscription-anna subscription',
+      'subscription-boris subscription',
+    ])
+    expect(notes).toContainEqual('2 open runs were started again from the beginning; their 2 children are started by them')
+    const before = await bench.sample.client.workflow.getHandle('subscription-anna').describe()
+    const now = await client.workflow.getHandle('subscription-anna').describe()
+    expect(now.runId).not.toBe(before.runId)
+    expect(now).toMatchObject({ memo: before.memo, taskQueue: before.taskQueue })
+    expect(now.searchAttributes).toMatchObject({ Customer: ['subscription-anna'], Amount: [7] })
+    await liveOf().swap(point, confirm, undefined, filling(choice))
+    expect(await started()).toEqual(found)
+    expect(await schedulesOf(client, namespace)).toEqual({})
+  })
+
+  it('refuses a part that there is not', async () => {
+    await expect(restore({ parts: ['timers'] })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'timers' })
+  })
+})
+
+async function namespacesOf({ address }: TemporalServer): Promise<string[]> {
+  const connection = await Connection.connect({ address })
+  const { namespaces } = await connection.workflowService.listNamespaces({ pageSize: 100 })
+  await connection.close()
+  return namespaces
+    .map(({ namespaceInfo }) => namespaceInfo?.name ?? '')
+    .filter((name) => !/-deleted-/.test(name))
+    .sort()
+}
+
+describe('a source', () => {
+  it('that does not answer is a failure that passes, a namespace that is not there is none', async () => {
+    await expect(bench.driver({ address: '127.0.0.1:1' }).preflight(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      retryable: true,
+    })
+    await expect(bench.driver({ namespace: 'nowhere' }).preflight(contextFor())).rejects.toMatchObject({
+      code: 'SOURCE_UNFIT',
+      object: 'nowhere',
+      retryable: false,
+    })
+  })
+
+  it('without the program for a proof can be backed up, and preflight says what is lacking', async () => {
+    const { findings } = await bench.driver({ programs: { temporal: '/nowhere/temporal' } }).preflight(contextFor())
+    expect(findings).toContainEqual(expect.objectContaining({ name: 'scratch server', ok: false, required: false }))
+  })
+
+  it('takes its certificate and its key from references, at the last moment, and switches TLS on for a key', async () => {
+    const asked: string[] = []
+    const secret = async (reference: string) => {
+      asked.push(reference)
+      return `value of ${reference}`
+    }
+    const place = placeOf(
+      { address: 'cloud:7233', namespace: 'shop', apiKey: 'key', tls: { ca: 'ca', certificate: 'crt', key: 'pem', serverName: 'inner' } },
+      { secret },
+    )
+    expect(asked).toEqual([])
+    expect(await place.options()).toMatchObject({
+      apiKey: 'value of key',
+      tls: {
+        serverNameOverride: 'inner',
+        serverRootCACertificate: Buffer.from('value of ca'),
+        clientCertPair: { crt: Buffer.from('value of crt'), key: Buffer.from('value of pem') },
+      },
+    })
+    expect(await placeOf({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options()).toHaveProperty('tls')
+    expect(await placeOf({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty('tls')
+  })
+})
+
+describe('a proof on a cluster that the source names', () => {
+  it('makes a namespace of its own there and deletes it, from another process too, and starts no server', async () => {
+    const scratch = { address: other.address, namespace: 'tried' }
+    const before = await namespacesOf(other)
+    const dir = join(bench.scratch, 'proof-1')
+    const driver = bench.driver({ scratch, programs: { temporal: '/nowhere/temporal' } })
+    const { target } = await driver.restore(contextFor(), point, bench.source, { dir })
+    expect(target).toMatchObject({ connection: other.address, database: expect.stringMatching(/^tried-[0-9a-f]{16}$/) })
+    expect(await namespacesOf(other)).toEqual([...before, target.database].sort())
+    expect(await processesIn(dir)).toEqual([])
+    expect(failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] }))).toEqual([])
+    await bench.driver({ scratch }).destroy({ dir })
+    await bench.driver({ scratch }).destroy({ dir })
+    expect(await namespacesOf(other)).toEqual(before)
+  })
+
+  it('has no name that anybody else may have: two at once, in folders of the same name, take nothing from each other', async () => {
+    const scratch = { address: other.address, namespace: 'tried' }
+    const before = await namespacesOf(other)
+    const [one, two] = ['worker-1', 'worker-2'].map((worker) => join(bench.scratch, worker, 'proof'))
+    const driver = bench.driver({ scratch })
+    const first = await driver.restore(contextFor(), point, bench.source, { dir: one ?? '' })
+    const second = await driver.restore(contextFor(), point, bench.source, { dir: two ?? '' })
+    expect(second.target.database).not.toBe(first.target.database)
+    await driver.destroy({ dir: one ?? '' })
+    expect(await namespacesOf(other)).toEqual([...before, second.target.database].sort())
+    await driver.destroy({ dir: two ?? '' })
+    expect(await namespacesOf(other)).toEqual(before)
+  })
+})

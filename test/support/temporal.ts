@@ -1,18 +1,19 @@
 /** A Temporal with a namespace of its own, its driver, and what of it a test looks at. */
-import { mkdtemp, rm } from 'node:fs/promises'
+import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
+import { partOf } from '../../src/drivers/common/part.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
 import type { BundleLimits } from '../../src/drivers/temporal/bundles.ts'
 import { temporalSource } from '../../src/drivers/temporal/config.ts'
 import { createTemporal } from '../../src/drivers/temporal/index.ts'
-import { linesIn } from '../../src/drivers/temporal/read-bundle.ts'
-import type { IndexLine } from '../../src/drivers/temporal/records.ts'
+import { histories, linesIn } from '../../src/drivers/temporal/read-bundle.ts'
+import { extentOf, type IndexLine, indexPart } from '../../src/drivers/temporal/records.ts'
 import { createSource } from '../../src/pipeline/read.ts'
-import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
 export interface TemporalBench {
   sample: TemporalSample
@@ -22,8 +23,8 @@ export interface TemporalBench {
   /** What runs Holdfast is the other namespace of the server, unless the test says otherwise. */
   driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): SourceDriver
   take(base?: Manifest, more?: object, limits?: BundleLimits): Promise<Manifest>
-  /** Runs `look` on the restored point, which is gone afterwards. */
-  restored<T>(manifest: Manifest, look: (place: { dir: string; lines: (IndexLine & { part: string })[] }) => Promise<T>): Promise<T>
+  /** Downloads the bundles of the point to `<dir>/histories` and runs `look` on them. Starts no server. */
+  withHistories<T>(manifest: Manifest, look: (place: { dir: string; lines: (IndexLine & { part: string })[] }) => Promise<T>): Promise<T>
   close(): Promise<void>
 }
 
@@ -45,16 +46,15 @@ export async function openTemporalBench(): Promise<TemporalBench> {
     driver,
     take: (base, more, limits) =>
       takePoint(driver(more, undefined, limits), repository, { ...nextRequest(), ...(base && { base, kind: 'incremental' as const }) }),
-    async restored(manifest, look) {
-      const dir = join(scratch, 'look')
-      await driver().restore(contextFor(), manifest, source, { dir })
-      try {
-        const lines: (IndexLine & { part: string })[] = []
-        for await (const { line, file } of linesIn(manifest, dir)) lines.push({ ...line, part: file.slice(join(dir, 'histories/').length) })
-        return await look({ dir, lines })
-      } finally {
-        await driver().destroy({ dir })
+    async withHistories(manifest, look) {
+      const dir = await mkdtemp(join(scratch, 'histories-'))
+      for (const part of Object.keys(extentOf(manifest).bundles).flatMap((bundle) => [bundle, indexPart(bundle)])) {
+        await mkdir(dirname(histories(dir, part)), { recursive: true })
+        await source.toFile(partOf(manifest, part), histories(dir, part))
       }
+      const lines: (IndexLine & { part: string })[] = []
+      for await (const { line, file } of linesIn(manifest, dir)) lines.push({ ...line, part: file.slice(join(dir, 'histories/').length) })
+      return look({ dir, lines })
     },
     async close() {
       await sample.close()
