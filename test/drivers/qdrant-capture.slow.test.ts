@@ -6,9 +6,10 @@ import type { CaptureRequest, Snapshot } from '../../src/drivers/driver.ts'
 import { createSink } from '../../src/pipeline/capture.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { leftOn } from '../support/qdrant.ts'
-import { openStage, type Stage } from '../support/qdrant-stage.ts'
+import { type Stage, useStage } from '../support/qdrant-stage.ts'
 import { manifestOf } from '../support/manifest.ts'
 
+const openStage = useStage()
 let stage: Stage
 beforeEach(async () => {
   stage = await openStage()
@@ -98,15 +99,12 @@ describe('a collection that is written to meanwhile', () => {
 
   it('may have a count that nobody knows exactly: then it is compared with both', async () => {
     const request = nextRequest()
-    let written: Promise<unknown> = Promise.resolve()
-    const context = contextFor(({ phase }) => {
-      if (phase === 'snapshot of images')
-        written = stage.client.upsert('images', { wait: true, points: [{ id: 900, vector: [1, 2, 3, 4] }] })
-      return false
-    })
-    await stage.server.fail({ method: 'POST', path: '/collections/images/snapshots', delayMs: 500 })
-    const made = (await stage.driver.snapshot?.(context, request)) ?? {}
-    await written
+    const held = await stage.hold('POST', '/collections/images/snapshots')
+    const making = snapshot(request)
+    await held.arrived()
+    await stage.client.upsert('images', { wait: true, points: [{ id: 900, vector: [1, 2, 3, 4] }] })
+    await held.release()
+    const made = await making
     const manifest = await capture(request, made)
     await remove(request)
     expect(manifest.inventory?.['collection images']).toMatchObject({ 'points from': 20, 'points to': 21 })
@@ -133,14 +131,12 @@ describe('a collection that is written to meanwhile', () => {
 
 it('a collection that was removed before its snapshot is said to be lacking', async () => {
   const request = nextRequest()
-  let removed: Promise<unknown> = Promise.resolve()
-  const context = contextFor(({ phase }) => {
-    if (phase === 'snapshot of images') removed = stage.client.deleteCollection('images')
-    return false
-  })
-  await stage.server.fail({ path: '/collections/images/cluster', delayMs: 500 })
-  const made = (await stage.driver.snapshot?.(context, request)) ?? {}
-  await removed
+  const held = await stage.hold('GET', '/collections/images/cluster')
+  const making = snapshot(request)
+  await held.arrived()
+  await stage.client.deleteCollection('images')
+  await held.release()
+  const made = await making
   const manifest = await capture(request, made)
   await remove(request)
   expect(manifest.omissions).toMatchObject([{ cause: 'vanished', names: ['images'] }])
@@ -174,13 +170,14 @@ it('an export that fails is a warning, or the end, as configured; the snapshot i
 })
 
 it('a snapshot may take longer than any other answer; one that takes too long names the setting', async () => {
-  await stage.configure({ timeouts: { request: '1s', snapshot: '30s' } })
-  const slow = { method: 'POST', path: '/collections/docs/snapshots', delayMs: 2500 } as const
-  await stage.server.fail(slow)
+  // All other requests must be answered within this limit, also on a busy machine.
+  await stage.configure({ timeouts: { request: '15s', snapshot: '200s' } })
+  const slow = { method: 'POST', path: '/collections/docs/snapshots' } as const
+  await stage.server.fail({ ...slow, delayMs: 16_000 })
   expect((await stage.point()).artifacts.length).toBeGreaterThan(0)
-  await stage.configure({ timeouts: { request: '30s', snapshot: '1s' } })
-  await stage.server.fail(slow)
-  await expect(stage.point()).rejects.toMatchObject({
+  await stage.configure({ timeouts: { request: '200s', snapshot: '1s' } })
+  await stage.hold(slow.method, slow.path)
+  await expect(snapshot(nextRequest())).rejects.toMatchObject({
     code: 'SOURCE_UNREACHABLE',
     message: expect.stringContaining('did not answer within 1 s: a snapshot of docs'),
     next: expect.stringContaining('timeouts.snapshot'),
@@ -188,7 +185,7 @@ it('a snapshot may take longer than any other answer; one that takes too long na
 })
 
 it('damage that only the server sees is a red proof, and what was uploaded of it goes too', async () => {
-  const manifest = await stage.point()
+  const manifest = await stage.initialPoint()
   const noise = Buffer.from('this is no snapshot')
   const { store, identity } = stage.repository
   const sink = createSink({ store, prefix: 'holdfast/v1/vectors/damaged/data/', attempt: 1, recipients: [identity.recipient] })
@@ -206,7 +203,7 @@ it('damage that only the server sees is a red proof, and what was uploaded of it
 })
 
 it('what the server cannot read is a red proof, and a server that is busy is none at all', async () => {
-  const manifest = await stage.point()
+  const manifest = await stage.initialPoint()
   const scrolled = { method: 'POST', path: '/collections/holdfast_scratch_*_images/points/scroll' } as const
   await stage.server.fail({ ...scrolled, status: 500, error: 'Service internal error: corrupted' })
   expect(failures(await stage.proof(manifest)).map(({ name, actual }) => [name, actual])).toEqual([

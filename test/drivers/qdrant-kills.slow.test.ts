@@ -9,8 +9,9 @@ import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest } from '../conformance/driver.ts'
 import { type FlakyProxy, startFlakyProxy } from '../support/flaky-proxy.ts'
 import { contentsOf, leftOn } from '../support/qdrant.ts'
-import { openStage, type Stage } from '../support/qdrant-stage.ts'
+import { type Stage, useStage } from '../support/qdrant-stage.ts'
 
+const openStage = useStage()
 let stage: Stage
 let proxy: FlakyProxy | undefined
 beforeEach(async () => {
@@ -28,18 +29,17 @@ const names = async (collection: string) => (await stage.client.listSnapshots(co
 const THEIRS = 'by-hand.snapshot'
 const putTheirs = (name = THEIRS) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
 
-/** A worker that is killed, with SIGKILL, while the server makes the snapshot that it asked for. */
-async function killedIn({ id }: CaptureRequest, collection: string): Promise<void> {
+/** Kills a worker, with SIGKILL, while the server holds its request for a snapshot. The result lets the server make it. */
+async function killedIn({ id }: CaptureRequest, collection: string): Promise<() => Promise<void>> {
   proxy = await startFlakyProxy(stage.server.url)
   await stage.configure({}, proxy.endpoint)
-  const { requests } = proxy
-  await stage.server.fail({ method: 'POST', path: `/collections/${collection}/snapshots`, delayMs: 3000 })
+  const held = await stage.hold('POST', `/collections/${collection}/snapshots`)
   const args = [join(import.meta.dirname, '../support/qdrant-snapshot-probe.ts'), proxy.endpoint, id]
   const worker = await startDaemon({ program: process.execPath, args }, { logFile: join(stage.scratchRoot, 'worker.log') })
-  const asked = () => requests.some((request) => request.startsWith(`POST /collections/${collection}/snapshots`))
-  await until(asked, { timeoutMs: 60_000, what: 'the worker to ask for a snapshot' })
+  await held.arrived()
   process.kill(worker.pid, 'SIGKILL')
   await worker.exited
+  return held.release
 }
 
 /** The point's artifacts, whose snapshots stop before their last bytes until that was done. */
@@ -83,8 +83,13 @@ describe('snapshots of a worker that was killed', () => {
     const request = nextRequest()
     await stage.client.createSnapshot('images')
     const theirs = await names('images')
-    await killedIn(request, 'images')
-    await remove(request)
+    const release = await killedIn(request, 'images')
+    const listings = () => proxy?.requests.filter((one) => one.startsWith('GET /collections/images/snapshots')).length ?? 0
+    const before = listings()
+    const removing = remove(request)
+    await until(() => listings() > before, { timeoutMs: 60_000, what: 'the removal to look for the snapshot' })
+    await release()
+    await removing
     // It was waited for: when the worker was killed it was not there yet.
     expect(proxy?.requests.filter((one) => one.startsWith('DELETE /collections/images/snapshots/'))).toHaveLength(1)
     expect(await names('images')).toEqual(theirs)
@@ -108,8 +113,9 @@ describe('snapshots of a worker that was killed', () => {
 
   it('are left and named where somebody else made one meanwhile, and nobody can tell which is whose', async () => {
     const request = nextRequest()
-    await killedIn(request, 'docs')
-    await until(async () => (await names('docs')).length === 1, { timeoutMs: 10_000, what: 'the snapshot of the killed worker' })
+    const release = await killedIn(request, 'docs')
+    await release()
+    await until(async () => (await names('docs')).length === 1, { timeoutMs: 60_000, what: 'the snapshot of the killed worker' })
     await putTheirs()
     await expect(remove(request)).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -133,17 +139,12 @@ describe('snapshots of a worker that was killed', () => {
 
   it('are not left by one that was frozen, where the run was given up meanwhile', async () => {
     const request = nextRequest()
-    proxy = await startFlakyProxy(stage.server.url)
-    const { requests } = proxy
-    await stage.configure({}, proxy.endpoint)
-    await stage.server.fail({ method: 'POST', path: '/collections/docs/snapshots', delayMs: 2000 })
+    const held = await stage.hold('POST', '/collections/docs/snapshots')
     const frozen = expect(snapshot(request)).rejects.toMatchObject({ code: 'NOT_FOUND' })
-    await until(() => requests.some((one) => one.startsWith('POST /collections/docs/snapshots')), {
-      timeoutMs: 30_000,
-      what: 'the request',
-    })
+    await held.arrived()
     // While it waits for the answer, all that it has written is taken away.
     await stage.client.deleteCollection(`holdfast_capture_vectors_${request.id}`)
+    await held.release()
     await frozen
     expect(await leftOn(stage.client)).toEqual([])
   })
@@ -163,7 +164,7 @@ describe('snapshots of a worker that was killed', () => {
 
 describe('a restore that is only looked at', () => {
   it('and thaws when a later try has removed it makes nothing again', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const dir = join(stage.scratchRoot, 'proof-1')
     const frozen = beforeTheEndOf(() => stage.driver.destroy({ dir }))
     await expect(stage.driver.restore(contextFor(), manifest, frozen, { dir })).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -172,7 +173,7 @@ describe('a restore that is only looked at', () => {
   })
 
   it('is removed by what is written in its folder, also where it was killed in the middle', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const dir = join(stage.scratchRoot, 'proof-2')
     await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
     // The server has the upload and lost the collection; another one was not yet begun.
@@ -188,7 +189,7 @@ describe('a restore that is only looked at', () => {
 
 describe('a restore over the live server', () => {
   it('that is repeated after it succeeded does not touch what was written since', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest)
     await swap()
     await stage.client.upsert('images', { wait: true, points: [{ id: 700, vector: [1, 2, 3, 4] }] })
@@ -200,7 +201,7 @@ describe('a restore over the live server', () => {
 
   it('that broke off between two collections goes on with the second', async () => {
     const before = await contentsOf(stage.client)
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await stage.client.delete('images', { wait: true, points: [1] })
     const { swap } = await stage.aside(manifest)
     await stage.server.fail({ method: 'POST', path: '/collections/images/snapshots/upload', status: 500 })
@@ -213,7 +214,7 @@ describe('a restore over the live server', () => {
   })
 
   it('that thaws when another try has done its work does not put the point over it', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const { swap } = await stage.aside(manifest, { parts: ['images'] })
     const aside = (await leftOn(stage.client)).find((name) => name.startsWith('holdfast_aside_') && !name.includes('/')) ?? ''
     await stage.client.upsert('images', { wait: true, points: [{ id: 800, vector: [1, 2, 3, 4] }] })
@@ -228,7 +229,7 @@ describe('a restore over the live server', () => {
   })
 
   it('that is given up leaves nothing aside, and nothing changed', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await stage.client.delete('docs', { wait: true, points: [1] })
     const before = await contentsOf(stage.client)
     const { remove: removeAside } = await stage.aside(manifest)
@@ -249,7 +250,7 @@ describe('a restore over the live server', () => {
   })
 
   it('changes nothing where what was filled is not what the point says', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const other = structuredClone(manifest)
     Object.assign(other.inventory?.['collection docs'] ?? {}, { payloads: '0'.repeat(64) })
     const before = await contentsOf(stage.client)
@@ -259,7 +260,7 @@ describe('a restore over the live server', () => {
   })
 
   it('does not go to a server that was not confirmed', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const live = stage.driver.live
     await expect(live?.check(manifest, '')).rejects.toMatchObject({
       code: 'CONFIRM_MISMATCH',

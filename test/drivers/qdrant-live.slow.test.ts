@@ -1,11 +1,17 @@
 /** A restore over a live Qdrant: by a change of aliases where there are any, else in place; on the stand-in. */
+import { readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { parse } from 'yaml'
+import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { RestoreChoice, Swapped } from '../../src/drivers/driver.ts'
+import { run } from '../../src/process/run.ts'
 import { startFlakyProxy } from '../support/flaky-proxy.ts'
+import { type Stage, useStage } from '../support/qdrant-stage.ts'
 import { contentsOf, fillPlain, leftOn } from '../support/qdrant.ts'
-import { openStage, type Stage } from '../support/qdrant-stage.ts'
 
+const openStage = useStage()
 let stage: Stage
 let client: Stage['client']
 let before: string
@@ -26,7 +32,7 @@ const restore = async (manifest: Manifest, choice: RestoreChoice = {}): Promise<
 
 describe('collections without aliases', () => {
   it('are recovered in place, whole, with what was added since gone', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await change()
     await client.deleteCollection('images')
     const swapped = await restore(manifest)
@@ -38,7 +44,7 @@ describe('collections without aliases', () => {
 
   it('are restored one by one by name; the others stay as they are', async () => {
     const images = await contentsOf(client, ['images'])
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await change('docs')
     await client.delete('images', { wait: true, points: [3] })
     await restore(manifest, { parts: ['images'] })
@@ -58,7 +64,7 @@ describe('collections without aliases', () => {
   })
 
   it('with other vectors by now are refused, and may be restored into another name', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await client.deleteCollection('docs')
     await fillPlain(client, 'docs')
     await expect(stage.aside(manifest)).rejects.toMatchObject({
@@ -72,7 +78,7 @@ describe('collections without aliases', () => {
   })
 
   it('are refused with mode empty where they are there', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await expect(stage.aside(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
     await client.deleteCollection('docs')
     await restore(manifest, { mode: 'empty', parts: ['docs'] })
@@ -135,7 +141,7 @@ describe('collections that an alias leads to', () => {
 
 describe('a portable export', () => {
   it('is merged into what is there: its points come back, others stay', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     await change()
     await client.upsert('images', { wait: true, points: [{ id: 77, vector: [1, 1, 1, 1] }] })
     const swapped = await restore(manifest, { mode: 'upsert' })
@@ -146,7 +152,7 @@ describe('a portable export', () => {
   })
 
   it('goes where the snapshots of another version do not, and makes what is not there', async () => {
-    const manifest = await stage.point()
+    const manifest = await stage.initialPoint()
     const older = { ...manifest, versions: { ...manifest.versions, qdrant: '1.17.2' } }
     for (const name of ['docs', 'images']) await client.deleteCollection(name)
     await expect(stage.aside(older)).rejects.toMatchObject({
@@ -166,5 +172,54 @@ describe('a portable export', () => {
     expect((await client.retrieve('live', { ids: [1, 2] })).map(({ payload }) => payload?.['n'])).toEqual([1, 2])
     expect((await client.getAliases()).aliases).toEqual([{ alias_name: 'live', collection_name: 'docs 2' }])
     expect(await leftOn(client)).toEqual([])
+  })
+})
+
+const readme = await readFile('src/drivers/qdrant/README.md', 'utf8')
+const blocks = (language: string) => [...readme.matchAll(new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``, 'g'))].map(([, text]) => text ?? '')
+const [snapshotByHand = '', exportByHand = ''] = blocks('sh')
+
+describe('the README of qdrant', () => {
+  const shell = (script: string) =>
+    run({ program: 'bash', args: ['-e', '-o', 'pipefail', '-c', script], cwd: stage.scratchRoot, env: { QDRANT: stage.server.url } })
+  /** The stored object and the key, as somebody has them who has nothing else. */
+  const fetchTo = async (manifest: Manifest, part: string, name: string) => {
+    const { store, identity } = stage.repository
+    const artifact = manifest.artifacts.find((one) => one.part === part)
+    const chunks: Buffer[] = []
+    for await (const chunk of await store.get(artifact?.key ?? '')) chunks.push(Buffer.from(chunk as Buffer))
+    await writeFile(join(stage.scratchRoot, name), Buffer.concat(chunks))
+    await writeFile(join(stage.scratchRoot, 'key.txt'), await readFile(identity.file))
+    return artifact
+  }
+
+  it('shows a configuration that holds', () => {
+    const [example = ''] = blocks('yaml')
+    const { sources } = parse(example) as { sources: Record<string, unknown> }
+    expect(sourceSchema.parse(sources['vectors'])).toMatchObject({
+      driver: 'qdrant',
+      export: { enabled: true, batchSize: 1000 },
+      schedules: { scheduled: { retention: '7d' } },
+    })
+  })
+
+  it('restores a snapshot and its alias by age, zstd and curl', async () => {
+    await client.updateCollectionAliases({ actions: [{ create_alias: { alias_name: 'live', collection_name: 'docs' } }] })
+    before = await contentsOf(client)
+    const manifest = await stage.point()
+    const artifact = await fetchTo(manifest, 'collections/docs/snapshot', 'snapshot.zst.age')
+    await fetchTo(manifest, 'aliases', 'aliases.zst.age')
+    await client.deleteCollection('docs')
+    const { stdout } = await shell(snapshotByHand)
+    expect(stdout).toContain(`${artifact?.['sha256']}  docs.snapshot`)
+    expect(stdout).toContain('[{"alias_name":"live","collection_name":"docs"}]')
+    expect(await contentsOf(client)).toBe(before)
+  })
+
+  it('restores an export by curl alone', async () => {
+    await fetchTo(await stage.initialPoint(), 'collections/images/export', 'export.zst.age')
+    await stage.client.deleteCollection('images')
+    await shell(exportByHand)
+    expect(await contentsOf(stage.client)).toBe(before)
   })
 })

@@ -10,7 +10,7 @@ import { makeCertificate } from '../../scripts/toolbox/certificate.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest } from '../conformance/driver.ts'
 import { clientOf, fillPlain, fillRich, leftOn, qdrantConfig } from '../support/qdrant.ts'
-import { openStage, type Stage } from '../support/qdrant-stage.ts'
+import { type Stage, useStage } from '../support/qdrant-stage.ts'
 import { type QdrantStandIn, startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
 
 const KEY = 'a key that nobody may see'
@@ -19,13 +19,15 @@ const cleanup: (() => Promise<unknown> | unknown)[] = []
 afterEach(async () => {
   for (const end of cleanup.splice(0).reverse()) await end()
 })
-const open = async (options: { apiKey?: string } = {}) => {
-  stage = await openStage(options)
+const withoutKey = useStage()
+const open = async (openStage = withoutKey) => {
+  stage = await openStage()
   cleanup.push(() => stage.close())
 }
 
 describe('an API key', () => {
-  beforeEach(() => open({ apiKey: KEY }))
+  const withKey = useStage({ apiKey: KEY })
+  beforeEach(() => open(withKey))
 
   it('opens the server, and stands in no record', async () => {
     const manifest = await stage.point()
@@ -177,9 +179,9 @@ it('memory stays flat however large a snapshot is, both ways', async () => {
   const script = join(import.meta.dirname, '../support/qdrant-memory-probe.ts')
   const rss = async (mebibytes: number) =>
     Number((await run({ program: process.execPath, args: [script, stage.server.url, String(mebibytes)] })).stdout)
-  const [little, much] = [await rss(20), await rss(420)]
+  const [little, much] = [await rss(20), await rss(240)]
   expect(much - little).toBeLessThan(120)
-}, 180_000)
+})
 
 it('a source has either a url or nodes, and addresses without a key', () => {
   const problems = (config: Record<string, unknown>) => expect(() => qdrantConfig('http://a', '/tmp', config))

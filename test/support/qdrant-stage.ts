@@ -3,9 +3,11 @@ import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { QdrantClient } from '@qdrant/js-client-rest'
+import { afterAll, beforeAll } from 'vitest'
 import type { Assertion, Manifest } from '../../src/core/records.ts'
 import type { LiveRestore, RestoreChoice, SourceDriver, Swapped } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
+import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { clientOf, fillPlain, fillRich, qdrantConfig, qdrantDriver } from './qdrant.ts'
 import { type QdrantStandIn, startQdrantStandIn } from './stand-ins/qdrant/start.ts'
@@ -19,6 +21,8 @@ export interface Stage {
   /** From here on a driver with this in its configuration. */
   configure(more: Record<string, unknown>, at?: string | string[]): Promise<SourceDriver>
   point(): Promise<Manifest>
+  /** A point of the data that every test starts with, taken once. Call it before changing the data or the configuration. */
+  initialPoint(): Promise<Manifest>
   artifacts(): ReturnType<typeof createSource>
   /** Restored, compared in full, and removed. */
   proof(manifest: Manifest): Promise<Assertion[]>
@@ -26,17 +30,45 @@ export interface Stage {
   aside(manifest: Manifest, choice?: RestoreChoice): Promise<{ swap(): Promise<Swapped>; remove(): Promise<void> }>
   /** Files in the folder of snapshots, also of collections that are no more. */
   snapshotFiles(): Promise<string[]>
+  /** Makes the next such request wait on the server until it is released. */
+  hold(method: string, path: string): Promise<{ arrived(): Promise<void>; release(): Promise<void> }>
   close(): Promise<void>
+}
+
+interface Cache {
+  initialPoint?: Promise<Manifest>
 }
 
 let runs = 0
 
-/** `docs` with everything, and `images` with little. */
-export async function openStage(options: { apiKey?: string } = {}): Promise<Stage> {
-  const server = await startQdrantStandIn(options)
+/**
+ * Starts one stand-in for the enclosing suite. The returned function empties it and fills it again: `docs` with everything, and
+ * `images` with little.
+ */
+export function useStage(options: { apiKey?: string } = {}): () => Promise<Stage> {
+  let server: QdrantStandIn
+  let repository: Repository
+  const cache: Cache = {}
+  beforeAll(async () => {
+    server = await startQdrantStandIn(options)
+    repository = await openRepository()
+  })
+  afterAll(async () => {
+    await server?.stop()
+    if (repository) await rm(repository.dir, { recursive: true, force: true })
+  })
+  return () => openStage(server, repository, options, cache)
+}
+
+async function openStage(server: QdrantStandIn, repository: Repository, options: { apiKey?: string }, cache: Cache): Promise<Stage> {
   const client = clientOf(server.url, options.apiKey)
+  const control = async (name: string) =>
+    ((await (await fetch(`${server.url}/_stand-in/${name}`, { method: 'POST' })).json()) as { result: number }).result
+  await control('reset')
+  for (const { name } of (await client.getCollections()).collections) await client.deleteCollection(name)
+  const snapshots = join(server.dir, 'snapshots')
+  for (const name of await readdir(snapshots)) await rm(join(snapshots, name), { recursive: true })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  const repository = await openRepository()
   await fillRich(client, 'docs')
   await fillPlain(client, 'images')
   const stage: Stage = {
@@ -50,6 +82,7 @@ export async function openStage(options: { apiKey?: string } = {}): Promise<Stag
       return stage.driver
     },
     point: () => takePoint(stage.driver, repository, nextRequest()),
+    initialPoint: () => (cache.initialPoint ??= stage.point()),
     artifacts: () => createSource({ store: repository.store, identityFile: repository.identity.file }),
     async proof(manifest) {
       const dir = join(scratchRoot, `proof-${++runs}`)
@@ -73,10 +106,15 @@ export async function openStage(options: { apiKey?: string } = {}): Promise<Stag
       const entries = await readdir(join(server.dir, 'snapshots'), { recursive: true, withFileTypes: true })
       return entries.filter((entry) => entry.isFile()).map(({ name }) => name)
     },
-    async close() {
-      await server.stop()
-      for (const dir of [scratchRoot, repository.dir]) await rm(dir, { recursive: true, force: true })
+    async hold(method, path) {
+      await server.fail({ method, path, hold: true })
+      return {
+        arrived: async () =>
+          void (await until(async () => (await control('held')) > 0, { timeoutMs: 120_000, everyMs: 100, what: `${method} ${path}` })),
+        release: async () => void (await control('release')),
+      }
     },
+    close: () => rm(scratchRoot, { recursive: true, force: true }),
   }
   return stage
 }

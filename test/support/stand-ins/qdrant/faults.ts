@@ -7,6 +7,8 @@ export interface Fault {
   method?: string
   /** Waits so long before it looks at the request. */
   delayMs?: number
+  /** Does not look at the request until `POST /_stand-in/release`. Only the stand-in for Qdrant supports it. */
+  hold?: boolean
   /** Answers with this status and does nothing. */
   status?: number
   error?: string
@@ -20,6 +22,17 @@ const faults: Fault[] = []
 
 export function order(fault: Fault): void {
   faults.push(fault)
+}
+
+const held: (() => void)[] = []
+
+export const hold = (): Promise<void> => new Promise((resolve) => held.push(resolve))
+
+/** By path: how many requests are held, their release, and the removal of all faults and held requests. */
+export const CONTROLS: Record<string, () => number> = {
+  '/_stand-in/held': () => held.length,
+  '/_stand-in/release': () => held.splice(0).map((release) => release()).length,
+  '/_stand-in/reset': () => held.splice(0).length + faults.splice(0).length,
 }
 
 export function take(method: string, path: string): Fault | undefined {

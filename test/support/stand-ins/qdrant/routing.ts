@@ -2,7 +2,7 @@
 import { type IncomingMessage, type Server, type ServerResponse, createServer } from 'node:http'
 import { setTimeout as pause } from 'node:timers/promises'
 import { QdrantError, badFormat } from './errors.ts'
-import { type Fault, cutAfter, order, take } from './faults.ts'
+import { CONTROLS, type Fault, cutAfter, hold, order, take } from './faults.ts'
 import { parseJson, printJson } from './json.ts'
 
 export interface Request {
@@ -43,7 +43,10 @@ export function createQdrantServer(routes: Routes, options: { apiKey?: string | 
     const method = incoming.method ?? 'GET'
     try {
       if (pathname === FAULTS) return send(200, { result: order((await bodyOf(incoming)) as Fault) ?? true, status: 'ok' })
+      const control = CONTROLS[pathname]
+      if (control) return send(200, { result: control(), status: 'ok' })
       const fault = take(method, pathname)
+      if (fault?.hold) await hold()
       // Nobody waits for a slow reply once the server is told to stop.
       await pause(options.latencyMs + (fault?.delayMs ?? 0), undefined, { ref: false })
       if (fault?.cutAfterBytes !== undefined) cutAfter(outgoing, fault.cutAfterBytes)
