@@ -19,13 +19,16 @@ const beside = async () => (await readdir(store.dir)).filter((name) => name !== 
 
 beforeAll(async () => {
   repository = await openRepository()
+  // Every store starts with the same files, so one point serves all tests.
+  const original = await makeStore()
+  before = await original.contents()
+  manifest = await takePoint(original.driver(), repository, nextRequest())
+  await original.remove()
 })
 afterAll(() => rm(repository.dir, { recursive: true, force: true }))
 beforeEach(async () => {
   store = await makeStore()
   live = await liveOf()
-  before = await store.contents()
-  manifest = await takePoint(store.driver(), repository, nextRequest())
   await store.put('k1', 'changed', 'new', 'key')
 })
 afterEach(() => store.remove())
@@ -63,7 +66,7 @@ describe('a restore over a live store', () => {
     await expect(live.swap(manifest, fingerprint, oid)).rejects.toMatchObject({ code: 'SOURCE_LOCKED' })
     await again()
     expect(await store.contents()).toBe(opened)
-  }, 60_000)
+  })
 
   it('is not refused for being open where applications are stopped before the swap', async () => {
     const close = await holdOpen(store.path)

@@ -1,14 +1,14 @@
 /** Real RocksDB databases, made and changed with the tools that come with RocksDB. */
 import { type ChildProcess, spawn } from 'node:child_process'
-import { mkdtemp, readdir, rm } from 'node:fs/promises'
+import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fillStore, storeContents } from '../../scripts/sources/rocksdb.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { type RocksdbSourceConfig, rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
+import type { SourceDriver } from '../../src/drivers/driver.ts'
+import { rocksdbSource, type RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
 import { holdersOf } from '../../src/drivers/rocksdb/holders.ts'
 import { createRocksdb } from '../../src/drivers/rocksdb/index.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -28,11 +28,26 @@ export interface Store {
   remove(): Promise<void>
 }
 
+/** The files of a filled store, by name. Made once in a process. */
+let template: Promise<[string, Buffer][]> | undefined
+
+async function readTemplate(): Promise<[string, Buffer][]> {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-rocksdb-'))
+  try {
+    await fillStore(dir, 2000)
+    return await Promise.all((await readdir(dir)).map(async (name): Promise<[string, Buffer]> => [name, await readFile(join(dir, name))]))
+  } finally {
+    await rm(dir, { recursive: true })
+  }
+}
+
 /** A store with two column families and a few files, some of it only in its log. */
 export async function makeStore(): Promise<Store> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-rocksdb-'))
   const path = join(dir, 'store')
-  await fillStore(path, 2000)
+  template ??= readTemplate()
+  await mkdir(path)
+  for (const [name, bytes] of await template) await writeFile(join(path, name), bytes)
   const config = (more: object = {}) =>
     rocksdbSource.parse({ driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: LDB }, ...more })
   return {
@@ -47,14 +62,15 @@ export async function makeStore(): Promise<Store> {
 }
 
 /** A program that writes keys from 0 up without a gap until it is stopped, and flushes often. */
-export async function startWriter(path: string): Promise<() => Promise<void>> {
+export async function startWriter(path: string): Promise<{ child: ChildProcess; stop(): Promise<void> }> {
   const often = ['--write_buffer_size=131072', '--benchmark_write_rate_limit=100000']
   const args = [`--db=${path}`, '--benchmarks=fillseq', '--num=100000000', '--value_size=100', '--compression_type=none', ...often]
-  const stop = await untilOpen(spawn(findProgram('db_bench'), args, { stdio: 'ignore' }), path)
+  const child = spawn(findProgram('db_bench'), args, { stdio: 'ignore' })
+  const stop = await untilOpen(child, path)
   // Open, a new store may still be without its first files.
   const written = async () => (await readdir(path)).some((name) => name.endsWith('.sst'))
-  await until(written, { timeoutMs: 30_000, what: `${path} to be written to` })
-  return stop
+  await until(written, { timeoutMs: 90_000, what: `${path} to be written to` })
+  return { child, stop }
 }
 
 /** A program that has the store open and does nothing. */
@@ -64,7 +80,7 @@ export function holdOpen(path: string): Promise<() => Promise<void>> {
 
 async function untilOpen(child: ChildProcess, path: string): Promise<() => Promise<void>> {
   const ended = new Promise((done) => child.once('exit', done))
-  await until(async () => (await holdersOf(path)).some(({ pid }) => pid === child.pid), { timeoutMs: 30_000, what: `${path} to be opened` })
+  await until(async () => (await holdersOf(path)).some(({ pid }) => pid === child.pid), { timeoutMs: 90_000, what: `${path} to be opened` })
   return async () => {
     child.kill('SIGKILL')
     await ended
