@@ -29,16 +29,15 @@ beforeEach(async () => {
   return () => nats.close()
 })
 
-const add = async (name: string, more: Partial<StreamConfig> = {}) =>
-  (await nats.nc.jetstreamManager()).streams.add({ name, subjects: [`${name}.>`], ...more })
+const add = async (name: string, more: Partial<StreamConfig> = {}) => nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
 const send = async (subject: string, count: number, more: Record<string, string> = {}) => {
   for (let number = 1; number <= count; number += 1) {
     const own = headers()
     for (const [key, value] of Object.entries(more)) own.set(key, value, Match.Exact)
-    await nats.nc.jetstream().publish(subject, `${subject} ${number}`, { headers: own })
+    await nats.js.publish(subject, `${subject} ${number}`, { headers: own })
   }
 }
-const state = async (name: string) => (await (await nats.nc.jetstreamManager()).streams.info(name)).state
+const state = async (name: string) => (await nats.jsm.streams.info(name)).state
 
 /** A capture, with something that happens to the source while the snapshot of a stream is under way. */
 async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by = driver): Promise<Manifest> {
@@ -73,28 +72,25 @@ async function prove(manifest: Manifest, tamper: (dir: string) => Promise<unknow
 
 describe('a stream that is written to and deleted from while it is captured', () => {
   const disturb = async () => {
-    await send('BUSY.more', 100)
-    const jsm = await nats.nc.jetstreamManager()
-    for (const seq of [1, 2, 3, 500, 1500]) await jsm.streams.deleteMessage('BUSY', seq)
+    await send('BUSY.more', 20)
+    const { jsm } = nats
+    for (const seq of [1, 2, 3, 150, 450]) await jsm.streams.deleteMessage('BUSY', seq)
     await jsm.streams.purge('BUSY', { filter: 'BUSY.b' })
   }
   beforeEach(async () => {
+    // More messages than the 256 slices in which a stream is read.
     await add('BUSY')
-    await send('BUSY.a', 1000)
-    await send('BUSY.b', 1000)
+    await send('BUSY.a', 300)
+    await send('BUSY.b', 300)
   })
 
-  it('proves equal: what stayed, message by message; the count, within bounds', async () => {
+  it('proves equal: what stayed, message by message; the count, within bounds; and damage to what stayed is found', async () => {
     const manifest = await take({ 'BUSY/snapshot': disturb })
     const facts = manifest.inventory?.['stream BUSY'] ?? {}
-    expect(facts).toMatchObject({ messages: 2000, messagesAtLeast: 996, contentMessages: 996, lastSeq: 2000 })
+    expect(facts).toMatchObject({ messages: 600, messagesAtLeast: 296, contentMessages: 296, lastSeq: 600 })
     expect(manifest.warnings).toEqual([])
     expect(failures(await prove(manifest))).toEqual([])
-  })
-
-  it('is told damage to what stayed', async () => {
-    const manifest = await take({ 'BUSY/snapshot': disturb })
-    const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.BUSY', { seq: 700 }))
+    const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.BUSY', { seq: 200 }))
     expect(failures(await prove(manifest, drop)).map(({ name }) => name)).toEqual(['content BUSY'])
   })
 
@@ -109,16 +105,16 @@ describe('a stream that is written to and deleted from while it is captured', ()
 
   it('that only grows is compared exactly', async () => {
     const manifest = await take({ 'BUSY/snapshot': () => send('BUSY.more', 50) })
-    expect(manifest.inventory?.['stream BUSY']).toMatchObject({ messages: 2000, deleted: 0, contentMessages: 2000 })
+    expect(manifest.inventory?.['stream BUSY']).toMatchObject({ messages: 600, deleted: 0, contentMessages: 600 })
     expect(manifest.inventory?.['stream BUSY']).not.toHaveProperty('messagesAtLeast')
     expect(failures(await prove(manifest))).toEqual([])
   })
 
   it('with consumers that go on is compared within what they passed', async () => {
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     await jsm.consumers.add('BUSY', { durable_name: 'w', ack_policy: AckPolicy.Explicit })
     const work = async (count: number) => {
-      const batch = await (await nats.nc.jetstream().consumers.get('BUSY', 'w')).fetch({ max_messages: count })
+      const batch = await (await nats.js.consumers.get('BUSY', 'w')).fetch({ max_messages: count })
       for await (const message of batch) await message.ackAck()
     }
     await work(10)
@@ -133,7 +129,7 @@ it('a stream that disappears during the capture is a warning, and no failure of 
     await add(name)
     await send(`${name}.x`, 10)
   }
-  const jsm = await nats.nc.jetstreamManager()
+  const { jsm } = nats
   const manifest = await take({ 'B/snapshot': () => jsm.streams.delete('A'), 'C/snapshot': () => jsm.streams.delete('C') })
   // Captured from the last to the first.
   expect(manifest.omissions).toContainEqual(expect.objectContaining({ cause: 'vanished', names: ['C', 'A'] }))
@@ -167,27 +163,24 @@ it('include and exclude choose by name; a pattern that matches nothing is refuse
   expect(findings.find(({ name }) => name === 'streams')).toMatchObject({ ok: false, required: true, detail: 'no stream matches ORDER' })
 })
 
-it('messages that are older than their stream keeps them are in the point, and stay in its copy', async () => {
-  await add('SHORT', { max_age: 1.5e9 })
-  await send('SHORT.x', 20)
-  const manifest = await take()
-  await expect.poll(async () => (await state('SHORT')).messages, { timeout: 20_000 }).toBe(0)
-  const assertions = await prove(manifest)
-  expect(failures(assertions)).toEqual([])
-  expect(assertions.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
-  expect(manifest.inventory?.['stream SHORT']).toMatchObject({ messages: 20 })
-})
-
-it('messages whose own time has passed may be missing; those without one may not', async () => {
+it('messages that expire after the capture stay in the copy if their stream has a max_age, and may be missing if they have a TTL', async () => {
+  // The capture must end before the first message expires, also on a busy machine.
+  const seconds = 30
+  await add('SHORT', { max_age: seconds * 1e9 })
   await nats.ask((js) =>
     js.ask('STREAM.CREATE.TTL', { name: 'TTL', subjects: ['TTL.>'], storage: 'file', retention: 'limits', allow_msg_ttl: true }),
   )
   await send('TTL.stays', 10)
-  await send('TTL.goes', 10, { 'Nats-TTL': '1s' })
+  await send('TTL.goes', 10, { 'Nats-TTL': `${seconds}s` })
+  await send('SHORT.x', 20)
   const manifest = await take()
-  await expect.poll(async () => (await state('TTL')).messages, { timeout: 20_000 }).toBe(10)
+  const remaining = async () => [(await state('SHORT')).messages, (await state('TTL')).messages]
+  await expect.poll(remaining, { timeout: 120_000, interval: 1_000 }).toEqual([0, 10])
+  expect(manifest.inventory?.['stream SHORT']).toMatchObject({ messages: 20 })
   expect(manifest.inventory?.['stream TTL']).toMatchObject({ messages: 20, messagesAtLeast: 10, contentMessages: 10 })
-  expect(failures(await prove(manifest))).toEqual([])
+  const assertions = await prove(manifest)
+  expect(failures(assertions)).toEqual([])
+  expect(assertions.find(({ name }) => name === 'config SHORT')?.actual).toContain('apart from subjects, max_age')
   const drop = (dir: string) => withScratch(dir, undefined, (js) => js.ask('STREAM.MSG.DELETE.TTL', { seq: 5 }))
   expect(failures(await prove(manifest, drop)).map(({ name }) => name)).toContain('content TTL')
 })
@@ -209,7 +202,7 @@ it('streams that only some server could keep are compared on this one', async ()
 })
 
 it('key-value and object buckets give byte by byte what was put into them, restored over what was lost', async () => {
-  const js = nats.nc.jetstream()
+  const { js } = nats
   const kv = await js.views.kv('k', { history: 3 })
   const bytes = Buffer.from(Array.from({ length: 256 }, (_, index) => index))
   for (const value of ['one', 'two', bytes]) await kv.put('key', value)
@@ -217,7 +210,7 @@ it('key-value and object buckets give byte by byte what was put into them, resto
   const large = Buffer.concat(Array.from({ length: 3000 }, () => bytes))
   await os.putBlob({ name: 'large' }, large)
   const manifest = await take()
-  const jsm = await nats.nc.jetstreamManager()
+  const { jsm } = nats
   for (const name of ['KV_k', 'OBJ_o']) await jsm.streams.delete(name)
   const live = driver.live
   const filling = { context: contextFor(), source: artifacts(), dir: join(root, 'buckets'), choice: {} }

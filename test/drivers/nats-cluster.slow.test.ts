@@ -31,10 +31,10 @@ beforeAll(async () => {
   )
   const urls = servers.map(({ url }) => url)
   nc = await connect({ servers: urls })
-  jsm = await nc.jetstreamManager()
+  jsm = await nc.jetstreamManager({ timeout: 60_000, checkAPI: false })
   const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: urls, programs: { server: findProgram('nats-server') } })
   driver = await createDriver(config, { source: 'orders', secret: async (reference) => reference })
-}, 60_000)
+})
 afterAll(async () => {
   await nc?.close()
   await Promise.all((servers ?? []).map((server) => server.stop()))
@@ -42,20 +42,22 @@ afterAll(async () => {
 })
 
 it('streams of three replicas are proved on one server, and restored over the live ones with all three', async () => {
-  // The servers know of each other a moment after each is well.
+  const js = nc.jetstream({ timeout: 60_000 })
+  // The servers know of each other a moment after each is well. Until they have a leader, a request gets no answer.
+  const impatient = await nc.jetstreamManager({ checkAPI: false })
   await expect
     .poll(
       () =>
-        jsm.streams.add({ name: 'A', subjects: ['a.>'], num_replicas: 3 }).then(
+        impatient.streams.add({ name: 'A', subjects: ['a.>'], num_replicas: 3 }).then(
           () => true,
           () => false,
         ),
-      { timeout: 30_000 },
+      { timeout: 120_000, interval: 250 },
     )
     .toBe(true)
   await jsm.streams.add({ name: 'ONE', subjects: ['one.>'], num_replicas: 1 })
-  for (let number = 1; number <= 20; number += 1) await nc.jetstream().publish('a.x', `${number}`)
-  await nc.jetstream().publish('one.x', '1')
+  for (let number = 1; number <= 20; number += 1) await js.publish('a.x', `${number}`)
+  await js.publish('one.x', '1')
   for (const [stream, replicas] of [
     ['A', 3],
     ['A', 1],
@@ -63,12 +65,12 @@ it('streams of three replicas are proved on one server, and restored over the li
     await jsm.consumers.add(stream, { durable_name: `w${replicas}`, ack_policy: AckPolicy.Explicit, num_replicas: replicas })
   await jsm.streams.add({ name: 'INTEREST', subjects: ['i.>'], num_replicas: 3, retention: RetentionPolicy.Interest })
   await jsm.consumers.add('INTEREST', { durable_name: 'all', ack_policy: AckPolicy.Explicit, num_replicas: 3 })
-  for (let number = 1; number <= 5; number += 1) await nc.jetstream().publish('i.x', `${number}`)
+  for (let number = 1; number <= 5; number += 1) await js.publish('i.x', `${number}`)
   await jsm.streams.add({ name: 'PLAIN', subjects: ['p.>'], num_replicas: 3 })
   await jsm.consumers.add('PLAIN', { durable_name: 'inherits', ack_policy: AckPolicy.Explicit })
-  for (let number = 1; number <= 5; number += 1) await nc.jetstream().publish('p.x', `${number}`)
+  for (let number = 1; number <= 5; number += 1) await js.publish('p.x', `${number}`)
   for (const name of ['w1', 'w3']) {
-    const batch = await (await nc.jetstream().consumers.get('A', name)).fetch({ max_messages: 10 })
+    const batch = await (await js.consumers.get('A', name)).fetch({ max_messages: 10 })
     for await (const message of batch) if (message.seq <= 2 || message.seq > 4) await message.ackAck()
   }
   const manifest = await takePoint(driver, repository, nextRequest())
@@ -79,7 +81,7 @@ it('streams of three replicas are proved on one server, and restored over the li
   expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
   await driver.destroy({ dir: scratch })
 
-  await nc.jetstream().publish('a.x', 'too much')
+  await js.publish('a.x', 'too much')
   for (const name of ['ONE', 'INTEREST']) await jsm.streams.delete(name)
   const live = driver.live
   const confirm = (await live?.fingerprint()) ?? ''
@@ -93,7 +95,7 @@ it('streams of three replicas are proved on one server, and restored over the li
   expect((await jsm.consumers.info('INTEREST', 'all')).config.num_replicas).toBe(3)
   // A new leader counts them once it has caught up.
   await expect.poll(async () => (await jsm.consumers.info('PLAIN', 'inherits')).num_pending).toBe(5)
-  const next = await (await nc.jetstream().consumers.get('A', 'w3')).next({ expires: 10_000 })
+  const next = await (await js.consumers.get('A', 'w3')).next({ expires: 60_000 })
   expect(next?.seq).toBe(3)
   expect((await jsm.streams.list().next()).map((info) => info.config.name).sort()).toEqual(['A', 'INTEREST', 'ONE', 'PLAIN'])
-}, 120_000)
+})

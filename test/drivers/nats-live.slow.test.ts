@@ -54,20 +54,21 @@ it('every kind of stream, bucket and consumer comes back over what was lost as i
     await sample.close()
     await rm(folder, { recursive: true, force: true })
   }
-}, 120_000)
+})
 
 describe('over live streams', () => {
   let nats: Nats
   let live: LiveRestore
+  let first: Manifest | undefined
   let manifest: Manifest
   const send = async (subject: string, ...texts: string[]) => {
-    for (const text of texts) await nats.nc.jetstream().publish(subject, text)
+    for (const text of texts) await nats.js.publish(subject, text)
   }
-  const info = async (stream: string) => (await nats.nc.jetstreamManager()).streams.info(stream)
-  const names = async () => (await (await nats.nc.jetstreamManager()).streams.list().next()).map(({ config }) => config.name).sort()
+  const info = async (stream: string) => nats.jsm.streams.info(stream)
+  const names = async () => (await nats.jsm.streams.list().next()).map(({ config }) => config.name).sort()
   const texts = async (stream: string) => {
     const { state } = await info(stream)
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     const all: string[] = []
     for (let seq = state.first_seq; seq <= state.last_seq; seq += 1) all.push((await jsm.streams.getMessage(stream, { seq })).string())
     return all
@@ -81,16 +82,18 @@ describe('over live streams', () => {
 
   beforeEach(async () => {
     nats = await openNats()
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     await jsm.streams.add({ name: 'A', subjects: ['a.>'] })
     await jsm.streams.add({ name: 'B', subjects: ['b.>'] })
     await jsm.consumers.add('A', { durable_name: 'w', ack_policy: AckPolicy.Explicit, filter_subject: 'a.x' })
     await send('a.x', '1', '2', '3')
     await send('b.x', '1', '2')
-    const batch = await (await nats.nc.jetstream().consumers.get('A', 'w')).fetch({ max_messages: 2 })
+    const batch = await (await nats.js.consumers.get('A', 'w')).fetch({ max_messages: 2 })
     for await (const message of batch) await message.ackAck()
     live = await openLive()
-    manifest = await takePoint(await nats.driver(), repository, nextRequest())
+    // The streams are the same on every server, so one point serves all tests.
+    first ??= await takePoint(await nats.driver(), repository, nextRequest())
+    manifest = first
     await send('a.x', '4', '5')
     await send('b.x', '3')
     return () => nats.close()
@@ -108,7 +111,7 @@ describe('over live streams', () => {
     await expect(live.check(manifest, fingerprint.replace('$G', '$H'))).rejects.toMatchObject(refused)
     await expect(live.swap(manifest, 'other', undefined, filling())).rejects.toMatchObject(refused)
     await live.check(manifest, fingerprint)
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     await jsm.streams.delete('B')
     await jsm.streams.add({ name: 'B', subjects: ['b.>'] })
     expect(await live.fingerprint()).not.toBe(fingerprint)
@@ -119,7 +122,7 @@ describe('over live streams', () => {
     const { notes = [] } = await restore()
     expect(await texts('A')).toEqual(['1', '2', '3'])
     expect(await texts('B')).toEqual(['1', '2'])
-    const message = await (await nats.nc.jetstream().consumers.get('A', 'w')).next({ expires: 5_000 })
+    const message = await (await nats.js.consumers.get('A', 'w')).next({ expires: 60_000 })
     expect(message?.string()).toBe('3')
     await send('a.x', 'new')
     expect((await info('A')).state.last_seq).toBe(4)
@@ -148,14 +151,14 @@ describe('over live streams', () => {
 
   it('with mode empty restores only what is gone', async () => {
     await expect(restore({ mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('A, B') })
-    await (await nats.nc.jetstreamManager()).streams.delete('A')
+    await nats.jsm.streams.delete('A')
     await restore({ mode: 'empty', parts: ['A'] })
     expect(await texts('A')).toEqual(['1', '2', '3'])
     await expect(restore({ mode: 'upsert' })).rejects.toMatchObject({ code: 'INPUT_INVALID' })
   })
 
   it('is refused where another stream takes its subjects by now', async () => {
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     await jsm.streams.delete('A')
     await jsm.streams.add({ name: 'A2', subjects: ['a.*.more', 'a.x'] })
     await expect(restore()).rejects.toMatchObject({
@@ -210,7 +213,7 @@ describe('over live streams', () => {
     const confirm = await live.fingerprint()
     const context = contextFor(({ phase }) => phase === 'fetch B')
     await expect(live.swap(manifest, confirm, undefined, filling({}, context))).rejects.toMatchObject({ code: 'CANCELLED' })
-    const jsm = await nats.nc.jetstreamManager()
+    const { jsm } = nats
     await jsm.streams.delete('B')
     await jsm.streams.add({ name: 'B', subjects: ['b.>'] })
     await send('b.x', 'of somebody')
@@ -260,7 +263,7 @@ describe('over live streams', () => {
 
   describe('that others take messages from', () => {
     beforeEach(async () => {
-      const jsm = await nats.nc.jetstreamManager()
+      const { jsm } = nats
       await jsm.streams.add({ name: 'COPY', sources: [{ name: 'A' }] })
       await expect.poll(async () => (await info('COPY')).state.messages).toBe(5)
     })
@@ -269,16 +272,16 @@ describe('over live streams', () => {
       const { notes = [] } = await restore()
       expect(notes.join('\n')).toContain('COPY continues to copy from A at message 4')
       await send('a.x', 'new')
-      await expect.poll(async () => texts('COPY'), { timeout: 30_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
-    }, 60_000)
+      await expect.poll(async () => texts('COPY'), { timeout: 90_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
+    })
 
     it('a sourcing stream that is restored with its origin gets what is new, and nothing twice', async () => {
       manifest = await takePoint(await nats.driver(), repository, nextRequest())
       await send('a.x', '6')
       await restore({ parts: ['A', 'COPY'] })
       await send('a.x', 'new')
-      await expect.poll(async () => texts('COPY'), { timeout: 30_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
-    }, 60_000)
+      await expect.poll(async () => texts('COPY'), { timeout: 90_000 }).toEqual(['1', '2', '3', '4', '5', 'new'])
+    })
 
     it('is refused where the source is configured so, with a plan', async () => {
       const refusing = await openLive({ sourcing: 'refuse' })
@@ -291,7 +294,7 @@ describe('over live streams', () => {
     })
 
     it('is refused while a mirror is ahead of what it would become', async () => {
-      const jsm = await nats.nc.jetstreamManager()
+      const { jsm } = nats
       await jsm.streams.add({ name: 'MIRROR', mirror: { name: 'A' } })
       await expect.poll(async () => (await info('MIRROR')).state.last_seq).toBe(5)
       await expect(restore()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'MIRROR', next: expect.stringContaining('MIRROR') })

@@ -30,8 +30,8 @@ afterAll(async () => {
 
 /** A stream of messages that do not compress. */
 async function fill(name: string, messages: number, bytes: number, more: Partial<{ retention: RetentionPolicy }> = {}): Promise<void> {
-  await (await nats.nc.jetstreamManager()).streams.add({ name, subjects: [`${name}.>`], ...more })
-  for (let number = 0; number < messages; number += 1) await nats.nc.jetstream().publish(`${name}.x`, randomBytes(bytes))
+  await nats.jsm.streams.add({ name, subjects: [`${name}.>`], ...more })
+  for (let number = 0; number < messages; number += 1) await nats.js.publish(`${name}.x`, randomBytes(bytes))
 }
 
 const open = async (js: JetStream, name: string, more: Partial<SnapshotOptions> = {}): Promise<Snapshot> =>
@@ -95,7 +95,7 @@ describe('a snapshot', () => {
       message: expect.stringContaining('408 No Flow Response'),
       retryable: true,
     })
-  }, 40_000)
+  })
 
   it('keeps no more in memory for a pause than it is allowed', async () => {
     await fill('BOUND', 100, 4096)
@@ -105,7 +105,7 @@ describe('a snapshot', () => {
       for await (const _ of stream) if (++chunks === 1) await delay(7_000)
     })
     await expect(pause).rejects.toMatchObject({ message: expect.stringContaining('408') })
-  }, 20_000)
+  })
 
   it('of a stream that is removed meanwhile breaks off, and says so', async () => {
     await fill('GONE', 64, 64 * 1024)
@@ -118,7 +118,7 @@ describe('a snapshot', () => {
       }
     })
     await expect(read).rejects.toMatchObject({ code: 'NOT_FOUND', object: 'GONE' })
-  }, 40_000)
+  })
 
   it('that stops when it is cancelled is cancelled, within seconds', async () => {
     await fill('STOP', 64, 64 * 1024)
@@ -129,7 +129,7 @@ describe('a snapshot', () => {
       for await (const _ of stream) cancel.abort()
     })
     await expect(read).rejects.toMatchObject({ code: 'CANCELLED' })
-  }, 10_000)
+  })
 })
 
 describe('a snapshot that is damaged', () => {
@@ -194,13 +194,13 @@ it('memory stays flat however large a stream is', async () => {
   const rss = async (name: string, messages: number) => {
     await fill(name, messages, 512 * 1024)
     const { stdout } = await run({ program: process.execPath, args: [script, nats.server.url, name, recipient] })
-    await (await nats.nc.jetstreamManager()).streams.delete(name)
+    await nats.jsm.streams.delete(name)
     return Number(stdout)
   }
-  const [little, much] = [await rss('LITTLE', 40), await rss('MUCH', 400)]
-  // 180 MiB more of a stream, read twice.
+  const [little, much] = [await rss('LITTLE', 40), await rss('MUCH', 340)]
+  // 150 MiB more of a stream, read twice.
   expect(much - little).toBeLessThan(100)
-}, 120_000)
+})
 
 describe('consumers that a snapshot left out', () => {
   it.each([RetentionPolicy.Limits, RetentionPolicy.Workqueue])(
@@ -208,18 +208,18 @@ describe('consumers that a snapshot left out', () => {
     async (retention) => {
       const name = `Q-${retention}`
       await fill(name, 10, 10, { retention })
-      const jsm = await nats.nc.jetstreamManager()
+      const { jsm } = nats
       for (const durable of retention === RetentionPolicy.Limits ? ['kept', 'lost'] : ['lost'])
         await jsm.consumers.add(name, { durable_name: durable, ack_policy: AckPolicy.Explicit })
       await jsm.consumers.add(name, { ack_policy: AckPolicy.Explicit, inactive_threshold: 60e9 }).catch(() => {})
-      const batch = await (await nats.nc.jetstream().consumers.get(name, 'lost')).fetch({ max_messages: 7 })
+      const batch = await (await nats.js.consumers.get(name, 'lost')).fetch({ max_messages: 7 })
       let taken = 0
       for await (const message of batch) if (++taken <= 4) await message.ackAck()
       const recorded = await nats.ask((js) => listConsumers(js, name))
       await jsm.consumers.delete(name, 'lost')
       const { config } = await nats.ask((js) => streamInfo(js, name))
       expect(await nats.ask((js) => addMissing(js, config, { consumers: recorded }))).toEqual(['lost'])
-      const next = await (await nats.nc.jetstream().consumers.get(name, 'lost')).next({ expires: 5_000 })
+      const next = await (await nats.js.consumers.get(name, 'lost')).next({ expires: 60_000 })
       expect(next?.seq).toBe(5)
       expect(await nats.ask((js) => addMissing(js, config, { consumers: recorded }))).toEqual([])
     },

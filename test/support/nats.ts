@@ -4,20 +4,23 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
-import { connect, type NatsConnection } from 'nats'
+import { connect, type JetStreamClient, type JetStreamManager, type NatsConnection } from 'nats'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { type NatsOptions, type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
+import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { natsSource, type NatsSourceConfig } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
 import { type JetStream, type Place, streamInfo, withJetStream } from '../../src/drivers/nats/jetstream.ts'
 import { loadStream } from '../../src/drivers/nats/load.ts'
 import { withScratch } from '../../src/drivers/nats/server.ts'
 import { openSnapshot } from '../../src/drivers/nats/snapshot.ts'
-import type { SourceDriver } from '../../src/drivers/driver.ts'
 
 export interface Nats {
   server: NatsServer
   nc: NatsConnection
+  /** Clients that wait a minute for an answer, instead of the default five seconds. */
+  js: JetStreamClient
+  jsm: JetStreamManager
   place: Place
   config(more?: Record<string, unknown>): NatsSourceConfig
   driver(more?: Record<string, unknown>): Promise<SourceDriver>
@@ -41,6 +44,8 @@ export async function openNats(options: NatsOptions = {}): Promise<Nats> {
   return {
     server,
     nc,
+    js: nc.jetstream({ timeout: 60_000 }),
+    jsm: await nc.jetstreamManager({ timeout: 60_000 }),
     place,
     config,
     driver: (more) => createDriver(config(more), { source: 'orders', secret: async (reference) => reference }),
