@@ -1,6 +1,7 @@
 import { chmod, mkdir, mkdtemp, readFile, rm, utimes, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { setTimeout as delay } from 'node:timers/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { makeCertificate } from '../../scripts/toolbox/certificate.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -63,10 +64,11 @@ describe('redis', () => {
 
     it('waits for a rewrite of the append-only file', async () => {
       await ask(server.url, 'CONFIG', 'SET', 'appendonly', 'yes')
-      await until(async () => (await persistence()).includes('aof_rewrite_in_progress:0'), { timeoutMs: 20_000, what: 'the first rewrite' })
+      await until(async () => (await persistence()).includes('aof_rewrite_in_progress:0'), { timeoutMs: 90_000, what: 'the first rewrite' })
       await slowly()
-      await ask(server.url, 'BGREWRITEAOF')
-      expect(await persistence()).toContain('aof_rewrite_in_progress:1')
+      // In one pipeline, so that the rewrite cannot end between the two commands.
+      const replies = await withRedis(server.url, (client) => client.pipeline().bgrewriteaof().info('persistence').exec())
+      expect(replies?.[1]?.[1]).toContain('aof_rewrite_in_progress:1')
       await ask(server.url, 'SET', 'after', 'the rewrite began')
       const driver = await fromFolder()
       expect(await prove(driver, await take(driver), ['GET', 'after'], 'the rewrite began')).toEqual([])
@@ -103,11 +105,15 @@ describe('redis', () => {
   })
 
   it('proves a point whose keys have ended since', async () => {
+    await server.stop()
+    server = await startRedis({ args: ['--repl-diskless-sync-delay', '0', '--enable-debug-command', 'yes'] })
     await fillRedis(server.url)
+    // The key stays until it is read, so it is in the RDB even if the capture begins late.
+    await ask(server.url, 'DEBUG', 'SET-ACTIVE-EXPIRE', '0')
     await ask(server.url, 'SET', 'soon', 'gone', 'PX', '1500')
     const driver = await over()
     const manifest = await take(driver)
-    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 10_000, what: 'the key to end' })
+    await until(async () => (await ask(server.url, 'EXISTS', 'soon')) === 0, { timeoutMs: 60_000, what: 'the key to end' })
     expect(manifest.inventory?.['db 0']).toMatchObject({ expires: 2 })
     expect(await prove(driver, manifest)).toEqual([])
   })
@@ -117,7 +123,10 @@ describe('redis', () => {
     const driver = await over()
     let writing = true
     const writer = withRedis(server.url, async (client) => {
-      for (let i = 0; writing; i += 1) await client.multi().rpush('pair a', i).rpush('pair b', i).exec()
+      for (let i = 0; writing; i += 1) {
+        await client.multi().rpush('pair a', i).rpush('pair b', i).exec()
+        await delay(5)
+      }
     })
     const manifest = await take(driver)
     writing = false

@@ -1,3 +1,4 @@
+import { execFileSync } from 'node:child_process'
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -5,10 +6,10 @@ import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { DriverContext, LiveRestore, RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
-import { processesIn } from '../../src/process/in-folder.ts'
 import { createSource } from '../../src/pipeline/read.ts'
+import { processesIn } from '../../src/process/in-folder.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
-import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support/redis.ts'
+import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
 
 describe('a restore over a live Redis', () => {
   let repository: Repository
@@ -18,19 +19,24 @@ describe('a restore over a live Redis', () => {
   let manifest: Manifest
   let before: string
   const start = (dir: string) => startRedis({ dir, appendonly: true, password: 'sesame', args: ['--repl-diskless-sync-delay', '0'] })
+  // One point serves all tests. Each test restores it over a new server.
   beforeAll(async () => {
     repository = await openRepository()
+    const original = await start(join(repository.dir, 'original'))
+    try {
+      await fillRedis(original.url)
+      manifest = await takePoint(await redisDriver(redisConfig(original.url, repository.dir)), repository, nextRequest())
+      before = await contentsOf(original.url)
+    } finally {
+      await original.stop()
+    }
   })
   afterAll(() => rm(repository.dir, { recursive: true, force: true }))
   beforeEach(async () => {
     scratchDir = await mkdtemp(join(tmpdir(), 'hfr-'))
     await mkdir(join(scratchDir, 'server'))
     server = await start(join(scratchDir, 'server'))
-    await fillRedis(server.url)
     driver = await redisDriver(redisConfig(server.url, scratchDir))
-    manifest = await takePoint(driver, repository, nextRequest())
-    before = await contentsOf(server.url)
-    await ask(server.url, 'FLUSHALL')
     await ask(server.url, 'SET', 'later', 'goes')
   })
   afterEach(async () => {
@@ -48,9 +54,19 @@ describe('a restore over a live Redis', () => {
   const replication = async () => String(await ask(server.url, 'INFO', 'replication'))
   const setting = async (name: string) => ((await ask(server.url, 'CONFIG', 'GET', name)) as string[])[1]
   const running = async () => (await processesIn(scratchDir)).filter(({ cwd }) => !cwd.endsWith('/server'))
+  /** A context that runs the script when the comparison begins. The restore waits for it; `cli` is redis-cli on the live server. */
+  const atCompare = (script: string) => {
+    const output: string[] = []
+    const cli = `cli() { REDISCLI_AUTH=sesame ${REDIS_PROGRAMS().cli} -p ${server.port} "$@"; }`
+    const context = contextFor(({ phase }) => {
+      if (phase === 'compare' && output.length === 0)
+        output.push(execFileSync('sh', ['-ec', `${cli}; ${script}`], { encoding: 'utf8', timeout: 120_000 }))
+      return false
+    })
+    return { context, output }
+  }
 
   it('brings back everything without a restart, and its append-only file brings it back after one', async () => {
-    await ask(server.url, 'FUNCTION', 'FLUSH')
     const confirm = await live().fingerprint()
     await live().check(manifest, confirm)
     const oid = await aside()
@@ -77,31 +93,17 @@ describe('a restore over a live Redis', () => {
   })
 
   it('takes no writes until what it holds is compared, and then does', async () => {
-    const answers = new Map<string, Promise<unknown>>()
-    const context = {
-      ...contextFor(),
-      onProgress: ({ phase }: { phase: string }) => void (answers.has(phase) || answers.set(phase, written())),
-    }
-    const written = () => ask(server.url, 'SET', 'meanwhile', '1').catch(String)
+    const { context, output } = atCompare('cli SET meanwhile 1')
     await swap(await live().fingerprint(), await aside(), context)
-    expect(await answers.get('compare')).toMatch(/READONLY/)
+    expect(output[0]).toMatch(/READONLY/)
     expect(await ask(server.url, 'SET', 'meanwhile', '1')).toBe('OK')
   })
 
   it('ends when the append-only file is written anew, and not before', async () => {
-    let rewriting: Promise<unknown> | undefined
-    const rewrite = async () => {
-      await ask(server.url, 'CONFIG', 'SET', 'rdb-key-save-delay', '5000')
-      await ask(server.url, 'BGREWRITEAOF')
-    }
-    const context = {
-      ...contextFor(),
-      onProgress({ phase }: { phase: string }) {
-        if (phase === 'compare') rewriting ??= rewrite()
-      },
-    }
+    const idle = `until [ "$(cli INFO persistence | grep -cE '^aof_rewrite_(in_progress|scheduled):0')" = 2 ]; do sleep 0.1; done`
+    const { context, output } = atCompare(`${idle}; cli CONFIG SET rdb-key-save-delay 5000; cli BGREWRITEAOF`)
     await swap(await live().fingerprint(), await aside(), context)
-    await rewriting
+    expect(output[0]).toContain('rewriting started')
     const info = String(await ask(server.url, 'INFO', 'persistence'))
     expect(info).toContain('aof_rewrite_in_progress:0')
     expect(Number(/aof_last_rewrite_time_sec:(\d+)/.exec(info)?.[1])).toBeGreaterThan(0)

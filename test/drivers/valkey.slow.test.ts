@@ -15,7 +15,9 @@ import { contextFor, describeDriver, failures, nextRequest, openRepository, take
 import { openHarness } from '../support/redis-harness.ts'
 import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support/redis.ts'
 
-describe.each((['valkey-8', 'valkey-server'] as const).filter(lookUp))('%s', (program) => {
+const PROGRAMS = (['valkey-8', 'valkey-server'] as const).filter(lookUp)
+
+describe.each(PROGRAMS)('%s', (program) => {
   // Its check program is the server by another name.
   const folder = dirname(realpathSync(findProgram(program)))
   const programs = {
@@ -23,7 +25,8 @@ describe.each((['valkey-8', 'valkey-server'] as const).filter(lookUp))('%s', (pr
     cli: join(folder, 'valkey-cli'),
     checkRdb: join(folder, 'valkey-check-rdb'),
   }
-  describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
+  // For the newest version only. The restore in place below backs up, restores and verifies with each.
+  if (program === PROGRAMS.at(-1)) describeDriver(program, () => openHarness({ start: () => startValkey({}, program), programs }))
 
   it('has programs that doctor accepts, unlike a check program that only fails', async () => {
     const failed = async (checkRdb: string) => {

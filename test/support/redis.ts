@@ -72,7 +72,7 @@ export async function contentsOf(url: string): Promise<string> {
     const lines: string[] = []
     for (const db of (await client.info('keyspace')).matchAll(/^db(\d+):/gm)) {
       await client.select(Number(db[1]))
-      for (const key of (await client.keys('*')).sort()) {
+      const lineOf = async (key: string) => {
         const type = await client.type(key)
         const value =
           type === 'set'
@@ -80,8 +80,9 @@ export async function contentsOf(url: string): Promise<string> {
             : type === 'hash'
               ? Object.entries(await client.hgetall(key)).sort()
               : (await client.dumpBuffer(key))?.toString('hex')
-        lines.push(`${db[1]} ${key} ${type} ${await client.call('PEXPIRETIME', key)} ${JSON.stringify(value)}`)
+        return `${db[1]} ${key} ${type} ${await client.call('PEXPIRETIME', key)} ${JSON.stringify(value)}`
       }
+      lines.push(...(await Promise.all((await client.keys('*')).sort().map(lineOf))))
     }
     return lines.join('\n')
   })
