@@ -80,7 +80,8 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
 
   it('fails if the server accepts the snapshot without applying it', async () => {
     const node = await recordingNode()
-    const { commit } = await stage(node.url, { timeouts: { snapshot: '5s' } })
+    // The limit must not end the upload, only the wait for its effect.
+    const { commit } = await stage(node.url, { timeouts: { snapshot: '15s' } })
     await expect(commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('Cannot confirm') })
     expect(node.restores).toHaveLength(1)
   })
