@@ -1,34 +1,54 @@
 /** What a store of one's own may rely on: nothing half is stored, no secret is said, and a restore over it is tried beside it first. */
-import { chmod, mkdir, mkdtemp, readFile, rm, stat, writeFile } from 'node:fs/promises'
+import { cpSync } from 'node:fs'
+import { chmod, mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { askLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
 import { createCommand } from '../../src/drivers/command/index.ts'
 import { assertionsIn, countsIn } from '../../src/drivers/command/lines.ts'
-import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { LiveRestore, SourceDriver, Target } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
-import { groupAlive } from '../../src/process/group.ts'
-import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
+import { createMemoryStore } from '../../src/storage/memory.ts'
+import {
+  contextFor,
+  describeDriver,
+  type DriverHarness,
+  failures,
+  nextRequest,
+  openRepository,
+  type Repository,
+  takePoint,
+} from '../conformance/driver.ts'
 import { commandLines } from '../support/processes.ts'
 
 let dir: string
 let root: string
 let repository: Repository
+let keys: Repository
+/** A point of the ledger as each test finds it. */
+let point: Manifest
+beforeAll(async () => {
+  repository = keys = await openRepository()
+  root = join(keys.dir, 'ledger')
+  await mkdir(root)
+  await askLedger('init', root)
+  point = await take()
+})
+afterAll(() => rm(keys.dir, { recursive: true, force: true }))
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-command-'))
   root = join(dir, 'ledger')
-  await mkdir(root)
-  await askLedger('init', root)
-  repository = await openRepository()
+  cpSync(join(keys.dir, 'ledger'), root, { recursive: true })
+  repository = keys
 })
-afterEach(async () => {
-  await rm(dir, { recursive: true, force: true })
-  await rm(repository.dir, { recursive: true, force: true })
-})
+afterEach(() => rm(dir, { recursive: true, force: true }))
 
+/** Differs from the commands of test files that run at the same time. */
+const SLEEP = `sleep 1000.${process.pid}1`
+const sleeping = async () => (await commandLines()).filter((line) => line.includes(SLEEP))
 const sh = (script: string): string[] => ['sh', '-c', script]
 const driverOf = (commands: Record<string, string[] | undefined> = {}, more: object = {}, token = TOKEN): SourceDriver =>
   createCommand(
@@ -59,6 +79,10 @@ async function stored(): Promise<string[]> {
 }
 
 describe('a capture', () => {
+  beforeEach(() => {
+    repository = { ...keys, store: createMemoryStore() }
+  })
+
   it.each([
     ['fails at its end', 'echo much; echo it broke >&2; exit 3', 'exited with 3: it broke'],
     ['is killed', 'echo much; kill -9 $$', 'SIGKILL'],
@@ -69,13 +93,9 @@ describe('a capture', () => {
   })
 
   it('that takes too long is stopped with all that it started, and stores nothing', async () => {
-    const pid = join(dir, 'pid')
-    const hanging = driverOf(
-      { capture: sh(`echo $$ > ${pid}; sleep 1000 & sleep 1000`), check: undefined, counts: undefined },
-      { timeout: '1s' },
-    )
+    const hanging = driverOf({ capture: sh(`${SLEEP} & ${SLEEP}`), check: undefined, counts: undefined }, { timeout: '1s' })
     await expect(take(hanging)).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
-    expect(groupAlive(Number(await readFile(pid, 'utf8')))).toBe(false)
+    expect(await sleeping()).toEqual([])
     expect(await stored()).toEqual([])
   })
 
@@ -119,12 +139,10 @@ describe('a secret of the environment', () => {
   })
 
   it('shows in no list of processes', async () => {
-    const seen: string[] = []
-    const driver = driverOf({ capture: sh('sleep 0.2; echo x'), counts: undefined })
-    const taking = take(driver)
-    seen.push(...(await commandLines()))
-    await taking
-    expect(seen.filter((line) => line.includes(TOKEN))).toEqual([])
+    const list = join(dir, 'processes')
+    await take(driverOf({ capture: sh(`cat /proc/[0-9]*/cmdline > ${list} 2>/dev/null; echo x`), counts: undefined }))
+    const seen = await readFile(list, 'utf8')
+    expect([seen.includes(list), seen.includes(TOKEN)]).toEqual([true, false])
   })
 })
 
@@ -169,10 +187,9 @@ describe('counts', () => {
   })
 
   it('of other names than were recorded are red', async () => {
-    const manifest = await take()
     const driver = driverOf({ counts: sh('echo entries 100; echo new 1') })
-    const { target } = await restore(driver, manifest)
-    const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))
+    const { target } = await restore(driver, point)
+    const red = failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] }))
     expect(red.map(({ name }) => name)).toEqual(['count balance in cents', 'count new'])
   })
 
@@ -192,9 +209,8 @@ it('what verify prints becomes assertions, and a plan that is not kept is red', 
 
 describe('a restore', () => {
   it('whose program fails leaves nothing, and says why', async () => {
-    const manifest = await take()
     const driver = driverOf({ restore: sh('cat > "$HOLDFAST_DIR/half"; echo no room >&2; exit 1') })
-    await expect(restore(driver, manifest)).rejects.toThrow('no room')
+    await expect(restore(driver, point)).rejects.toThrow('no room')
     expect(await exists(scratch())).toBe(false)
   })
 
@@ -204,19 +220,17 @@ describe('a restore', () => {
   })
 
   it('stops what it left running in its folder, by another process than the one that started it', async () => {
-    const manifest = await take()
-    const server = 'cat >/dev/null; cd "$HOLDFAST_DIR"; setsid sleep 1000 >/dev/null 2>&1 </dev/null & echo $! > "$HOLDFAST_DIR/pid"'
-    const { target } = await restore(driverOf({ restore: sh(server) }), manifest)
+    const server = `cat >/dev/null; cd "$HOLDFAST_DIR"; setsid ${SLEEP} >/dev/null 2>&1 </dev/null & echo $! > "$HOLDFAST_DIR/pid"`
+    const { target } = await restore(driverOf({ restore: sh(server) }), point)
     const pid = Number(await readFile(join(target.dir, 'pid'), 'utf8'))
     expect(await exists(`/proc/${pid}`)).toBe(true)
     await driverOf().destroy({ dir: target.dir })
-    expect((await commandLines()).filter((line) => line === 'sleep 1000 ').length).toBe(0)
+    expect(await sleeping()).toEqual([])
     expect(await exists(target.dir)).toBe(false)
   })
 
   it('whose destroy fails keeps its folder, so that a second one finds what is to be removed', async () => {
-    const manifest = await take()
-    const { target } = await restore(driverOf(), manifest)
+    const { target } = await restore(driverOf(), point)
     await expect(driverOf({ destroy: ['false'] }).destroy(target)).rejects.toMatchObject({ code: 'PROCESS_FAILED' })
     expect(await exists(target.dir)).toBe(true)
     await driverOf().destroy(target)
@@ -233,14 +247,13 @@ describe('a restore', () => {
   it.runIf(process.getuid?.() === 0)('runs as the user that is named, in a folder of theirs', async () => {
     await chmod(dir, 0o755)
     await chmod(root, 0o755)
-    const manifest = await take()
     const driver = driverOf(
       { restore: sh('cat > "$HOLDFAST_DIR/data"'), verify: sh('test "$(id -un)" = nobody && echo ok user') },
       { osUser: 'nobody' },
     )
-    const { target } = await restore(driver, manifest)
+    const { target } = await restore(driver, point)
     expect((await stat(join(target.dir, 'data'))).uid).toBe((await stat(target.dir)).uid)
-    const assertions = await driver.verify(contextFor(), manifest, target, { depth: 'restore', assertions: [] })
+    const assertions = await driver.verify(contextFor(), point, target, { depth: 'restore', assertions: [] })
     expect(assertions.find(({ name }) => name === 'user')).toMatchObject({ ok: true })
     await driver.destroy(target)
   })
@@ -253,34 +266,31 @@ describe('a restore over the store', () => {
 
   it('needs a fingerprint of the store, and its confirmation', async () => {
     expect(driverOf({ fingerprint: undefined }).live).toBeUndefined()
-    const manifest = await take()
     const fingerprint = await live().fingerprint()
     expect(fingerprint).toMatch(/^ledger [0-9a-f-]{36}$/)
-    await expect(live().check(manifest, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
-    await expect(live().swap(manifest, 'another', undefined, filling())).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
-    await live().check(manifest, fingerprint)
+    await expect(live().check(point, '')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH', details: { fingerprint } })
+    await expect(live().swap(point, 'another', undefined, filling())).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
+    await live().check(point, fingerprint)
     await expect(live(driverOf({ fingerprint: ['true'] })).fingerprint()).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
   })
 
   it('is tried beside it first, then brings back the moment of the capture, once and again', async () => {
-    const manifest = await take()
     const before = await ledgerContents(root)
     await askLedger('add', root)
     const confirm = await live().fingerprint()
-    await live().restoreAside(contextFor(), manifest, source(), place())
+    await live().restoreAside(contextFor(), point, source(), place())
     expect(await exists(scratch())).toBe(false)
     expect(await ledgerContents(root)).not.toBe(before)
     for (let round = 1; round <= 2; round += 1) {
-      await live().swap(manifest, confirm, undefined, filling())
+      await live().swap(point, confirm, undefined, filling())
       expect(await ledgerContents(root)).toBe(before)
     }
-    await live().removeAside(manifest, place())
+    await live().removeAside(point, place())
   })
 
   it('does not begin where the point is not sound beside it', async () => {
-    const manifest = await take()
     const unsound = driverOf({ verify: sh('echo "not ok sums: 3 are off"') })
-    await expect(live(unsound).restoreAside(contextFor(), manifest, source(), place())).rejects.toMatchObject({
+    await expect(live(unsound).restoreAside(contextFor(), point, source(), place())).rejects.toMatchObject({
       code: 'VERIFY_FAILED',
       message: expect.stringContaining('3 are off'),
     })
@@ -288,9 +298,82 @@ describe('a restore over the store', () => {
   })
 
   it('that is not sound afterwards fails', async () => {
-    const manifest = await take()
     const unsound = driverOf({ verify: sh('test "$HOLDFAST_TARGET" = scratch') })
     const confirm = await live().fingerprint()
-    await expect(live(unsound).swap(manifest, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
+    await expect(live(unsound).swap(point, confirm, undefined, filling())).rejects.toMatchObject({ code: 'VERIFY_FAILED' })
   })
 })
+
+async function openHarness(): Promise<DriverHarness> {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-command-'))
+  const root = join(dir, 'ledger')
+  const scratchRoot = join(dir, 'scratch')
+  await mkdir(root)
+  await mkdir(scratchRoot)
+  await askLedger('init', root)
+  const config = commandSource.parse({
+    driver: 'command',
+    repository: 'hot',
+    commands: ledgerCommands(root),
+    env: { LEDGER_WORD: 'token' },
+  })
+  const entry = ({ dir: folder }: Target, number = 7) => join(folder, 'entries', String(number).padStart(8, '0'))
+  const kept = new Map<string, string>()
+  const rewrite = async (file: string, text: (before: string) => string) => {
+    const before = await readFile(file, 'utf8')
+    kept.set(file, before)
+    await writeFile(file, text(before))
+  }
+  const undo = async (file: string) => writeFile(file, kept.get(file) ?? '')
+  return {
+    driver: createCommand(config, { source: 'ledger', secret: async () => TOKEN }),
+    scratchRoot,
+    state: () => ledgerContents(root),
+    leftovers: async () => (await readdir(root)).filter((name) => !['entries', 'id', 'token'].includes(name)),
+    alive: (folder) =>
+      stat(folder).then(
+        () => true,
+        () => false,
+      ),
+    leaks: async (target) => (((await stat(target.dir)).mode & 0o077) === 0 ? [] : ['others may enter']),
+    assertions: {
+      holds: { name: 'entries', run: ['sh', '-c', 'test -d "$HOLDFAST_DIR/entries" && test "$HOLDFAST_TARGET" = scratch'] },
+      red: [
+        { name: 'fails', run: ['false'] },
+        { name: 'no program', run: ['/no/such/program'] },
+      ],
+    },
+    tamperings: [
+      {
+        name: 'an altered amount',
+        change: (target) => rewrite(entry(target), (text) => text.replace(/"amount":\d+/, '"amount":1000')),
+        undo: (target) => undo(entry(target)),
+        red: /^(chain|count balance in cents)$/,
+      },
+      {
+        name: 'an amount that is none',
+        change: (target) => rewrite(entry(target, 99), (text) => text.replace(/"amount":\d+/, '"amount":"x"')),
+        undo: (target) => undo(entry(target, 99)),
+        red: /^(amounts|count balance in cents)$/,
+      },
+      {
+        name: 'a missing last entry',
+        change: async (target) => {
+          await rewrite(entry(target, 99), (text) => text)
+          await rm(entry(target, 99))
+        },
+        undo: (target) => undo(entry(target, 99)),
+        red: /^count /,
+      },
+      {
+        name: 'an entry that cannot be read',
+        change: (target) => rewrite(entry(target), () => '{'),
+        undo: (target) => undo(entry(target)),
+        red: /^(verify|counts)$/,
+      },
+    ],
+    close: () => rm(dir, { recursive: true, force: true }),
+  }
+}
+
+describeDriver('command', openHarness)

@@ -32,8 +32,9 @@ async function restored(manifest: Manifest, parts?: string[]): Promise<string> {
 
 async function indexOf(manifest: Manifest): Promise<Entry[]> {
   await restored(manifest)
-  return collect(readEntries(createReadStream(indexIn(join(dir, 'restored')))))
+  return restoredIndex()
 }
+const restoredIndex = () => collect(readEntries(createReadStream(indexIn(join(dir, 'restored')))))
 async function collect<T>(each: AsyncIterable<T>): Promise<T[]> {
   const all: T[] = []
   for await (const one of each) all.push(one)
@@ -47,21 +48,26 @@ describe('a restored tree', () => {
   it('is the tree as it was: names of any bytes, modes, owners, times, links, holes, attributes', async () => {
     await fillTree(root)
     const before = await describeTree(root)
-    expect(await describeTree(await restored(await take()))).toBe(before)
+    const tree = await restored(await take())
+    expect(await describeTree(tree)).toBe(before)
+
+    const used = (folder: string) => Number(execFileSync('du', ['-sk', folder], { encoding: 'utf8' }).split('\t')[0])
+    expect(used(join(root, 'sparse'))).toBeLessThan(1024)
+    expect(used(join(tree, 'sparse'))).toBeLessThan(1024)
+
+    // The index has the digest of each file, holes included.
+    const files = (await restoredIndex()).filter(({ type }) => type === 'file')
+    expect(files.length).toBeGreaterThan(10)
+    for (const { path, blake3: digest, size } of files) {
+      const content = await readFile(below(root, path))
+      expect([asText(path), digest, size]).toEqual([asText(path), blake3(content).toString('hex'), content.length])
+    }
   })
 
   it('of an empty folder is an empty folder, and the backup says that nothing was there', async () => {
     const manifest = await take()
     expect(manifest.warnings).toEqual(['there was no file to back up'])
     expect(await describeTree(await restored(manifest))).toBe(await describeTree(root))
-  })
-
-  it('has the holes of the files, and takes no more room', async () => {
-    await fillTree(root)
-    const used = (folder: string) => Number(execFileSync('du', ['-sk', folder], { encoding: 'utf8' }).split('\t')[0])
-    const tree = await restored(await take())
-    expect(used(join(root, 'sparse'))).toBeLessThan(1024)
-    expect(used(join(tree, 'sparse'))).toBeLessThan(1024)
   })
 })
 
@@ -257,16 +263,6 @@ it('an archive that is not the one of the index is not restored', async () => {
     code: 'INTEGRITY',
     message: expect.stringContaining('a in the archive differs from the index'),
   })
-})
-
-it('the index has the digest of what each file holds, holes included', async () => {
-  await fillTree(root)
-  const files = (await indexOf(await take())).filter(({ type }) => type === 'file')
-  expect(files.length).toBeGreaterThan(10)
-  for (const { path, blake3: digest, size } of files) {
-    const content = await readFile(below(root, path))
-    expect([asText(path), digest, size]).toEqual([asText(path), blake3(content).toString('hex'), content.length])
-  }
 })
 
 it('the index says what every file is, in lines that anybody can read', async () => {

@@ -2,7 +2,7 @@
 import { chmod, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { filesSource } from '../../src/drivers/files/config.ts'
 import { createFiles } from '../../src/drivers/files/index.ts'
 import { run } from '../../src/process/run.ts'
@@ -11,21 +11,21 @@ import { contextFor, nextRequest, openRepository, type Repository, takePoint } f
 let dir: string
 let root: string
 let repository: Repository
+beforeAll(async () => {
+  repository = await openRepository()
+})
+afterAll(() => rm(repository.dir, { recursive: true, force: true }))
 beforeEach(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-git-'))
   root = join(dir, 'checkout/config')
   await mkdir(root, { recursive: true })
-  repository = await openRepository()
   await git('init', '--quiet', '--initial-branch=main')
   await put('app.yml', 'one')
   await put('.gitignore', 'ignored\n')
   await git('add', '--all')
   await git('commit', '--quiet', '-m', 'first')
 })
-afterEach(async () => {
-  await rm(dir, { recursive: true, force: true })
-  await rm(repository.dir, { recursive: true, force: true })
-})
+afterEach(() => rm(dir, { recursive: true, force: true }))
 
 const ana = { GIT_AUTHOR_NAME: 'ana', GIT_AUTHOR_EMAIL: 'ana@x', GIT_COMMITTER_NAME: 'ana', GIT_COMMITTER_EMAIL: 'ana@x' }
 const git = async (...args: string[]) =>

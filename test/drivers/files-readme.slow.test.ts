@@ -60,12 +60,8 @@ it('a tree is opened by age, zstd and tar, with its index', async () => {
   expect(await describeTree(join(dir, 'restored'))).toBe(await describeTree(root))
   const lines = (await readFile(join(dir, 'index.jsonl'), 'utf8')).trimEnd().split('\n')
   expect(lines.length).toBe((await describeTree(root)).trimEnd().split('\n').length)
-})
 
-it('what an offline restore of files prints brings the tree back', async () => {
-  await fillTree(root)
-  const driver = createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root }))
-  const manifest = await takePoint(driver, repository, nextRequest())
+  // The commands that an offline restore prints bring the tree back too.
   const source = createSource({ store: repository.store, identityFile: repository.identity.file })
   for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
   await shell(nextOfOthers(manifest, dir).join('\n'))

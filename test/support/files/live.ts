@@ -2,12 +2,13 @@
 import { mkdir, mkdtemp, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterEach, beforeEach } from 'vitest'
+import { afterAll, afterEach, beforeAll, beforeEach } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
 import type { LiveRestore, RestoreChoice } from '../../../src/drivers/driver.ts'
 import { filesSource } from '../../../src/drivers/files/config.ts'
 import { createFiles } from '../../../src/drivers/files/index.ts'
 import { createSource } from '../../../src/pipeline/read.ts'
+import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
 
 export let dir: string
@@ -16,16 +17,17 @@ export let repository: Repository
 
 /** Before and after each test of the file that calls it. */
 export function useFolder(): void {
+  beforeAll(async () => {
+    repository = await openRepository()
+  })
+  afterAll(() => rm(repository.dir, { recursive: true, force: true }))
   beforeEach(async () => {
     dir = await mkdtemp(join(tmpdir(), 'holdfast-files-'))
     root = join(dir, 'root')
     await mkdir(root)
-    repository = await openRepository()
+    repository = { ...repository, store: createMemoryStore() }
   })
-  afterEach(async () => {
-    await rm(dir, { recursive: true, force: true })
-    await rm(repository.dir, { recursive: true, force: true })
-  })
+  afterEach(() => rm(dir, { recursive: true, force: true }))
 }
 
 export const driverOf = (more: object = {}) => createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))

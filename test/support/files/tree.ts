@@ -4,6 +4,9 @@ import { chmod, link, mkdir, symlink, utimes, writeFile } from 'node:fs/promises
 import { join } from 'node:path'
 import { run } from '../../../src/process/run.ts'
 
+/** The interpreter itself: `python3` may be a wrapper script that costs more than the interpreter. */
+const PYTHON = execFileSync('python3', ['-c', 'import sys; print(sys.executable)'], { encoding: 'utf8' }).trim()
+
 /** In bytes: `\xff` alone is no UTF-8. */
 const odd = (root: string, name: string) => Buffer.concat([Buffer.from(`${root}/`), Buffer.from(name, 'latin1')])
 
@@ -44,13 +47,13 @@ export async function fillTree(root: string): Promise<void> {
 
 /** Node knows no extended attributes. */
 export function setAttribute(file: string, name: string, value: string): void {
-  execFileSync('python3', ['-c', 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], sys.stdin.buffer.read())', file, name], {
+  execFileSync(PYTHON, ['-S', '-c', 'import os, sys; os.setxattr(sys.argv[1], sys.argv[2], sys.stdin.buffer.read())', file, name], {
     input: value,
   })
 }
 
 export function removeAttribute(file: string, name: string): void {
-  execFileSync('python3', ['-c', 'import os, sys; os.removexattr(sys.argv[1], sys.argv[2])', file, name])
+  execFileSync(PYTHON, ['-S', '-c', 'import os, sys; os.removexattr(sys.argv[1], sys.argv[2])', file, name])
 }
 
 const DESCRIBE = `
@@ -69,5 +72,5 @@ for folder, folders, files in os.walk(root):
 
 /** Everything that a restore has to bring back, by another program than the one that is tested. */
 export async function describeTree(root: string): Promise<string> {
-  return (await run({ program: 'python3', args: ['-c', DESCRIBE, root] })).stdout
+  return (await run({ program: PYTHON, args: ['-S', '-c', DESCRIBE, root] })).stdout
 }
