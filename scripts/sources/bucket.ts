@@ -82,16 +82,16 @@ export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, bel
   return lines.join('\n')
 }
 
-export async function fillBucket(client: S3Client): Promise<void> {
+export async function fillBucket(client: S3Client, { photos = 40, largeBytes = 3_000_000 } = {}): Promise<void> {
   await client.send(new PutBucketVersioningCommand({ Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Enabled' } }))
-  for (let number = 0; number < 40; number += 1)
+  for (let number = 0; number < photos; number += 1)
     await put(client, `photos/${number % 4}/${String(number).padStart(4, '0')}.jpg`, {
       body: `photo ${number} `.repeat(50 * number),
       type: 'image/jpeg',
       metadata: { camera: `model-${number % 3}` },
       tags: `album=${number % 4}`,
     })
-  await put(client, 'photos/large.bin', { body: Buffer.alloc(3_000_000, 'large object '), type: 'application/octet-stream' })
+  await put(client, 'photos/large.bin', { body: Buffer.alloc(largeBytes, 'large object '), type: 'application/octet-stream' })
   await put(client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
   // Its newest version is a delete marker, which is no object.
   await put(client, 'gone.txt', { body: 'gone' })

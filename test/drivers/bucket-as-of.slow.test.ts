@@ -9,8 +9,9 @@ import {
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
 import { pathOf } from '../../src/drivers/bucket/places.ts'
+import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
+import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type Bench, openBench, standIn } from '../support/bucket.ts'
 
@@ -39,7 +40,8 @@ async function moment(): Promise<string> {
     return LastModified?.toISOString() ?? ''
   }
   const first = await tick()
-  for (let now = first; ; now = await tick()) if (now > first) return first.replace('.000Z', '.999+00:00')
+  await until(async () => (await tick()) > first, { timeoutMs: 60_000, everyMs: 250, what: 'the next second' })
+  return first.replace('.000Z', '.999+00:00')
 }
 
 it('single objects and prefixes come back as they were at a time that no point is of', async () => {
@@ -57,7 +59,7 @@ it('single objects and prefixes come back as they were at a time that no point i
     choice: { to: then, parts },
   })
   expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('between')
-  expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(12)
+  expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(5)
 
   await restoreLive({ to: then, parts })
   const some = await shop.contents()
@@ -84,25 +86,6 @@ it('single objects and prefixes come back as they were at a time that no point i
   expect(await shop.leftovers()).toEqual([])
 })
 
-it('of many versions of a key the one of that time comes back', async () => {
-  const at = new Map<string, string>()
-  for (let round = 0; round < 3; round += 1) {
-    for (let first = 0; first < 360; first += 20)
-      await Promise.all(Array.from({ length: 20 }, (_, number) => put(shop.client, `busy/${number}`, { body: `${round}` })))
-    // In one second with its last version, the object counts.
-    await moment()
-    await remove('busy/7')
-    if (round === 1) await put(shop.client, 'busy/7', { body: 'again' })
-    at.set(`${round}`, await moment())
-  }
-  for (const [round, to] of at) {
-    await restoreLive({ to, parts: ['busy/'], mode: 'replace' })
-    const bodies = await Promise.all(keysIn(await shop.contents(SHOP_BUCKET, 'busy/')).map((key) => shop.text(`busy/${key}`)))
-    expect(bodies.filter((body) => body === round)).toHaveLength(19)
-    expect(bodies.filter((body) => body === 'again')).toHaveLength(round === '1' ? 1 : 0)
-  }
-})
-
 it('a time that nothing is known of is refused, and changes nothing', async () => {
   await moment()
   const before = await shop.contents()
@@ -124,5 +107,26 @@ it('a time that nothing is known of is refused, and changes nothing', async () =
   const suspended = { Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Suspended' } } as const
   await shop.client.send(new PutBucketVersioningCommand(suspended))
   await refused({ to }, 'SOURCE_UNFIT', 'versioning')
+  await shop.client.send(new PutBucketVersioningCommand({ ...suspended, VersioningConfiguration: { Status: 'Enabled' } }))
   expect(await shop.contents()).toBe(before)
+})
+
+// Last, because its versions slow down every listing.
+it('of many versions of a key the one of that time comes back', async () => {
+  const at = new Map<string, string>()
+  for (let round = 0; round < 3; round += 1) {
+    for (let first = 0; first < 360; first += 20)
+      await Promise.all(Array.from({ length: 20 }, (_, number) => put(shop.client, `busy/${number}`, { body: `${round}` })))
+    // In one second with its last version, the object counts.
+    await moment()
+    await remove('busy/7')
+    if (round === 1) await put(shop.client, 'busy/7', { body: 'again' })
+    at.set(`${round}`, await moment())
+  }
+  for (const [round, to] of at) {
+    await restoreLive({ to, parts: ['busy/'], mode: 'replace' })
+    const bodies = await Promise.all(keysIn(await shop.contents(SHOP_BUCKET, 'busy/')).map((key) => shop.text(`busy/${key}`)))
+    expect(bodies.filter((body) => body === round)).toHaveLength(19)
+    expect(bodies.filter((body) => body === 'again')).toHaveLength(round === '1' ? 1 : 0)
+  }
 })

@@ -52,11 +52,11 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     await shop.createBucket(DR)
     await versioned(DR)
     driver = shop.driver({ copyTo: { bucket: DR, prefix: 'copies/', ...keys }, copyPartSize: '5MB', partSize: '5MB' })
-    await put(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
   })
   afterEach(() => bench?.close())
 
   it('is there with metadata and tags, and comes back from there', async () => {
+    await put(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
     const before = await shop.contents()
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.artifacts.map(({ part }) => part)).toEqual(['index'])
@@ -68,7 +68,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('a shop')
     // Only what passed through Holdfast has its digest.
-    expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('"blake3"')).toHaveLength(digested ? 12 : 1)
+    expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('"blake3"')).toHaveLength(digested ? 5 : 1)
 
     await put(shop.client, 'readme.txt', { body: 'a ship' })
     await put(shop.client, 'too-many.txt', { body: 'x' })
@@ -104,38 +104,40 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
   })
 
   it('a try after one that was killed, and a point without a base, copy nothing again that is there', async () => {
-    const killed = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= 20)
-    await expect(takePoint(driver, bench.repository, nextRequest(), killed)).rejects.toMatchObject({ code: 'CANCELLED' })
+    const killed = contextFor(({ phase, parts = 0 }) => phase === 'objects' && parts >= 6)
+    // One object at a time, so that no copy is still on its way when the next attempt begins.
+    const serial = shop.driver({ copyTo: { bucket: DR, prefix: 'copies/', ...keys }, concurrency: 1 })
+    await expect(takePoint(serial, bench.repository, nextRequest(), killed)).rejects.toMatchObject({ code: 'CANCELLED' })
     const half = await versionsOf('copies/photos/')
-    expect(half.versions).toBeGreaterThan(10)
+    expect(half.versions).toBeGreaterThan(3)
     const manifest = await takePoint(driver, bench.repository, nextRequest(2))
     expect(await prove(driver, manifest)).toEqual([])
     const all = await versionsOf('copies/photos/')
     expect(all.ids).toEqual(expect.arrayContaining(half.ids))
-    expect(new Set(await keysOf(shop.client, DR)).size).toBe(43)
-    expect(all.versions).toBe(41)
+    expect(new Set(await keysOf(shop.client, DR)).size).toBe(14)
+    expect(all.versions).toBe(13)
     await takePoint(driver, bench.repository, nextRequest())
-    expect((await versionsOf('copies/photos/')).versions).toBe(41)
+    expect((await versionsOf('copies/photos/')).versions).toBe(13)
   })
 })
 
 describe('copies', () => {
   let driver: SourceDriver
-  let manifest: Manifest
   beforeEach(async () => {
-    bench = await openBench()
+    // More objects than a verification samples.
+    bench = await openBench(undefined, 20)
     shop = bench.shop
     await shop.createBucket(DR)
     await versioned(DR)
     driver = shop.driver({ copyTo: { bucket: DR } })
-    manifest = await takePoint(driver, bench.repository, nextRequest())
   })
   afterEach(() => bench?.close())
 
   it('a proof finds what is removed, and is not misled by what is written over', async () => {
+    const manifest = await takePoint(driver, bench.repository, nextRequest())
     const holds = [
       { name: 'readme', key: 'readme.txt', text: 'a shop' },
-      { name: 'many', prefix: 'photos/', atLeast: 41 },
+      { name: 'many', prefix: 'photos/', atLeast: 21 },
     ]
     await put(shop.client, 'readme.txt', { body: 'a ship' }, DR)
     expect(await prove(driver, manifest, 'restore', holds)).toEqual([])

@@ -1,8 +1,15 @@
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { CreateBucketCommand, DeleteObjectCommand, type S3Client } from '@aws-sdk/client-s3'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import {
+  CreateBucketCommand,
+  DeleteObjectCommand,
+  PutBucketReplicationCommand,
+  PutBucketVersioningCommand,
+  PutObjectCommand,
+  type S3Client,
+} from '@aws-sdk/client-s3'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Access, bucketContents, clientOf, put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { pathOf } from '../../src/drivers/bucket/places.ts'
@@ -42,7 +49,7 @@ beforeAll(async () => {
   repository = await openRepository()
   for (const [number, key] of KEYS.entries())
     await put(client, key, { body: number % 3 === 0 ? '' : `body of ${key}`, metadata: { number: String(number) } })
-}, 120_000)
+})
 afterAll(async () => {
   client?.destroy()
   await moto?.stop()
@@ -93,4 +100,41 @@ it('no key leaves the folder, and no two have the same file', () => {
     // A file is no folder of another one.
     expect(paths.filter((other) => other.startsWith(`${path}/`))).toEqual([])
   }
+})
+
+describe('replication', () => {
+  // The stand-in answers the calls and replicates nothing: the test does.
+  const REPLICATED = 'replicated'
+  beforeAll(async () => {
+    for (const Bucket of [REPLICATED, 'far-away']) {
+      await client.send(new CreateBucketCommand({ Bucket }))
+      await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
+    }
+    for (const key of ['one', 'two']) await put(client, key, { body: key }, REPLICATED)
+  })
+
+  async function replication(): Promise<Record<string, boolean>> {
+    const driver = driverOn(access, { bucket: REPLICATED, replication: { bucket: 'far-away', within: '0s' } })
+    const { findings } = await driver.preflight(contextFor())
+    expect(findings.filter(({ required, ok }) => required && !ok)).toEqual([])
+    return Object.fromEntries(findings.filter(({ name }) => name.startsWith('replication')).map(({ name, ok }) => [name, ok]))
+  }
+
+  it('preflight says whether the bucket replicates, and whether what it replicates has arrived', async () => {
+    expect(await replication()).toEqual({ replication: false, 'replication keeps up': false })
+    const Rules = [
+      { ID: 'all', Status: 'Enabled' as const, Priority: 1, Filter: { Prefix: '' }, Destination: { Bucket: 'arn:aws:s3:::far-away' } },
+    ]
+    await client.send(
+      new PutBucketReplicationCommand({
+        Bucket: REPLICATED,
+        ReplicationConfiguration: { Role: 'arn:aws:iam::123456789012:role/copy', Rules },
+      }),
+    )
+    await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'one', Body: 'one' }))
+    await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'two', Body: 'an older two' }))
+    expect(await replication()).toEqual({ replication: true, 'replication keeps up': false })
+    await client.send(new PutObjectCommand({ Bucket: 'far-away', Key: 'two', Body: 'two' }))
+    expect(await replication()).toEqual({ replication: true, 'replication keeps up': true })
+  })
 })

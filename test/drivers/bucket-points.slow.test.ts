@@ -1,12 +1,18 @@
-import { readFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { readFile, writeFile } from 'node:fs/promises'
+import { basename, join } from 'node:path'
 import { DeleteObjectCommand, PutObjectTaggingCommand } from '@aws-sdk/client-s3'
-import { afterEach, beforeEach, expect, it } from 'vitest'
-import { put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { parse } from 'yaml'
+import { keysOf, put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { sourceSchema } from '../../src/config/schema.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
 import { pathOf } from '../../src/drivers/bucket/places.ts'
+import { changeLines } from '../../src/drivers/difference.ts'
+import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
+import { run } from '../../src/process/run.ts'
+import { readAll } from '../../src/storage/store.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type Bench, openBench } from '../support/bucket.ts'
 
@@ -90,7 +96,7 @@ it('single keys and prefixes are restored beside, and into the bucket without to
   const parts = ['readme.txt', 'photos/3/']
   const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), choice: { parts } })
   expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('a shop')
-  expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(11)
+  expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(4)
 
   const missing = driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'none'), choice: { parts: ['nope/'] } })
   await expect(missing).rejects.toMatchObject({ code: 'NOT_FOUND' })
@@ -127,4 +133,234 @@ it('a restore that is cancelled while it reads has changed nothing, and says tha
   const context = contextFor(({ phase }) => phase.startsWith('pack-'))
   await expect(driver.live?.restoreAside(context, manifest, source(), bench.place('aside'))).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(await shop.contents()).toBe(before)
+})
+
+describe('a restore to another place', () => {
+  let manifest: Manifest
+  beforeEach(async () => {
+    manifest = await takePoint(driver, repository, nextRequest())
+  })
+
+  const restoreLive = (choice: RestoreChoice) => bench.restoreLive(driver, manifest, choice)
+
+  it('a point goes below a prefix of the bucket, and touches nothing else', async () => {
+    const before = await shop.contents()
+    await put(shop.client, 'zz', { body: 'after the point' })
+    await restoreLive({ into: `${SHOP_BUCKET}/restored/` })
+    expect(await shop.contents(SHOP_BUCKET, 'restored/')).toBe(before)
+    const rest = (await shop.contents()).split('\n').filter((line) => !line.startsWith('["restored/'))
+    expect(rest.slice(0, -1).join('\n')).toBe(before)
+    expect(rest.at(-1)).toContain('"zz"')
+  })
+
+  it('elsewhere, what is there already is refused, written over or deleted as asked', async () => {
+    await shop.createBucket('other')
+    await put(shop.client, 'photos/3/mine.jpg', { body: 'mine' }, 'other')
+    await put(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
+    const before = await shop.contents('other')
+    const choice = { into: 'other', parts: ['photos/3/'] }
+    await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
+    expect(await shop.contents('other')).toBe(before)
+
+    await restoreLive({ ...choice, mode: 'upsert' })
+    expect(await keysOf(shop.client, 'other')).toHaveLength(5)
+    await restoreLive({ ...choice, mode: 'replace' })
+    expect(await keysOf(shop.client, 'other')).toHaveLength(4)
+    expect(await keysOf(shop.client, 'other')).toContain('photos/1/mine.jpg')
+    expect(await shop.contents('other', 'photos/3/')).toBe(await shop.contents(SHOP_BUCKET, 'photos/3/'))
+  })
+
+  it('what would be replaced elsewhere is confirmed as what it is: the source has another fingerprint', async () => {
+    await shop.createBucket('other')
+    await put(shop.client, 'mine.txt', { body: 'mine' }, 'other')
+    const before = await shop.contents('other')
+    const ofSource = (await driver.live?.fingerprint()) ?? ''
+    const context = contextFor()
+    for (const choice of [
+      { into: 'other', mode: 'replace' },
+      { into: 'other/deep/', mode: 'upsert' },
+    ] as const) {
+      const refusal = { code: 'CONFIRM_MISMATCH', object: expect.stringContaining(`/${choice.into}`) }
+      await expect(driver.live?.check(manifest, ofSource, choice)).rejects.toMatchObject(refusal)
+      const filling = { context, source: bench.source(), ...bench.place('swap', choice) }
+      await expect(driver.live?.swap(manifest, ofSource, undefined, filling)).rejects.toMatchObject(refusal)
+    }
+    expect(await shop.contents('other')).toBe(before)
+  })
+
+  it('no restore goes over a repository, or over the copies that points name, whoever confirms it', async () => {
+    await shop.createBucket('other')
+    await put(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
+    const before = await shop.contents('other')
+    for (const into of ['other', 'other/backups/', 'other/backups/holdfast/v1/'])
+      await expect(restoreLive({ into, mode: 'replace' })).rejects.toMatchObject({
+        code: 'INPUT_INVALID',
+        message: expect.stringContaining('repository of Holdfast'),
+      })
+    expect(await shop.contents('other')).toBe(before)
+    const copying = shop.driver({ copyTo: { bucket: 'other' } })
+    await expect(bench.restoreLive(copying, manifest, { into: 'other/deep/', mode: 'upsert' })).rejects.toMatchObject({
+      code: 'INPUT_INVALID',
+      message: expect.stringContaining('(copyTo)'),
+    })
+  })
+
+  it('a restore into an empty place that was killed goes on over what it had written itself', async () => {
+    await shop.createBucket('other')
+    const confirm = (await driver.live?.fingerprint()) ?? ''
+    const swap = (context = contextFor()) =>
+      driver.live?.swap(manifest, confirm, undefined, { context, source: bench.source(), ...bench.place('swap', { into: 'other' }) })
+    await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 5))).rejects.toMatchObject({
+      code: 'CANCELLED',
+    })
+    expect((await keysOf(shop.client, 'other')).length).toBeGreaterThan(0)
+    await swap()
+    expect(await shop.contents('other')).toBe(await shop.contents())
+  })
+
+  it('a bucket that is lost is restored into another one', async () => {
+    const before = await shop.contents()
+    const versions = await shop.removeBucket(SHOP_BUCKET)
+    expect(versions).toBeGreaterThan(0)
+    await expect(driver.live?.fingerprint()).resolves.toMatch(/#absent$/)
+    await expect(restoreLive({ into: 'nowhere' })).rejects.toMatchObject({
+      code: 'NOT_FOUND',
+      next: expect.stringContaining('create the bucket'),
+    })
+    await shop.createBucket('new-shop')
+    await restoreLive({ into: 'new-shop' })
+    expect(await shop.contents('new-shop')).toBe(before)
+  })
+
+  it('a key that has no room below a prefix is refused before anything is written', async () => {
+    const choice = { into: `${SHOP_BUCKET}/${'deep/'.repeat(203)}`, parts: ['readme.txt'] }
+    await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'readme.txt' })
+    await expect(restoreLive({ into: '/restored' })).rejects.toMatchObject({ code: 'INPUT_INVALID', object: 'into' })
+  })
+})
+
+describe('a diff', () => {
+  let manifest: Manifest
+  beforeEach(async () => {
+    driver = shop.driver({ exclude: ['cache/'] })
+    manifest = await takePoint(driver, repository, nextRequest())
+  })
+
+  async function look(choice: RestoreChoice = {}) {
+    const found = await driver.diff?.(manifest, choice, { context: contextFor(), source: bench.source() })
+    if (!found) throw new Error('the driver compares nothing')
+    return { found, lines: changeLines(found) }
+  }
+
+  /** As somebody might leave it: less, more, and other bytes. */
+  async function harm(): Promise<void> {
+    await put(shop.client, 'readme.txt', { body: 'an entirely other text' })
+    await put(shop.client, 'photos/1/0001.jpg', { body: 'PHOTO 1 '.repeat(50) })
+    await put(shop.client, 'photos/added.jpg', { body: 'added' })
+    await put(shop.client, 'cache/added.jpg', { body: 'none of ours' })
+    await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
+  }
+
+  it('what a restore would change in the bucket is told by key, size and ETag, and nothing is written', async () => {
+    expect((await look()).lines).toEqual([])
+    await harm()
+    const before = await shop.contents()
+    const { found, lines } = await look()
+    expect(lines).toEqual([
+      '~ photos/1/0001.jpg  (another ETag)',
+      '- photos/added.jpg',
+      '+ photos/large.bin',
+      expect.stringMatching(/^~ readme\.txt {2}\(22 bytes instead of \d+\)$/),
+    ])
+    expect(found).toMatchObject({ target: expect.stringContaining(`the live bucket ${SHOP_BUCKET}`), added: 1, changed: 2, removed: 1 })
+    expect(await shop.contents()).toBe(before)
+    await bench.restoreLive(driver, manifest)
+    expect(await look()).toMatchObject({ lines: [], found: { same: found.same + 3 } })
+  })
+
+  it('keys that the backup excluded are listed, and are not removed even if the source selects them now', async () => {
+    await put(shop.client, 'cache/added.jpg', { body: 'excluded' })
+    manifest = await takePoint(driver, bench.repository, nextRequest())
+    expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
+    driver = shop.driver({})
+    expect((await look()).lines).toEqual([])
+    const before = await shop.contents()
+    await bench.restoreLive(driver, manifest)
+    expect(await shop.contents()).toEqual(before)
+  })
+
+  it('of chosen keys and with upsert nothing would be removed; a key that the point has not is refused', async () => {
+    await harm()
+    expect((await look({ parts: ['photos/'] })).lines).toEqual(['~ photos/1/0001.jpg  (another ETag)', '+ photos/large.bin'])
+    expect((await look({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
+    expect((await look({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
+    for (const part of ['nowhere/', 'photos/added.jpg'])
+      await expect(look({ parts: [part] })).rejects.toMatchObject({ code: 'NOT_FOUND', object: part })
+  })
+
+  it('a live bucket that is gone, refuses the keys or is not trusted is what is named: no repository is at fault', async () => {
+    const failed = async (more: object) => {
+      driver = shop.driver({ exclude: ['cache/'], ...more })
+      return look().then(
+        () => undefined,
+        (error: HoldfastError) => error,
+      )
+    }
+    expect(await failed({ bucket: 'nowhere' })).toMatchObject({
+      code: 'SOURCE_UNFIT',
+      object: 'nowhere',
+      message: expect.stringContaining('NoSuchBucket'),
+      next: 'create the bucket, or correct its name',
+    })
+    expect(await failed({ secretAccessKey: 'accessKeyId' })).toMatchObject({
+      code: 'SOURCE_UNFIT',
+      object: SHOP_BUCKET,
+      message: expect.stringContaining(`the bucket ${SHOP_BUCKET} at `),
+      next: expect.stringContaining('permissions in src/drivers/bucket/README.md'),
+    })
+    expect(await failed({ caFile: undefined })).toMatchObject({
+      code: 'SOURCE_UNREACHABLE',
+      object: SHOP_BUCKET,
+      retryable: false,
+      next: expect.stringMatching(/^set caFile to /),
+    })
+  })
+
+  it('a repository that fails is what is named, and an index that cannot be read whole is no answer', async () => {
+    for (const code of ['STORE_UNREACHABLE', 'STORE_DENIED'] as const) {
+      const read = async () => {
+        throw new HoldfastError(code, 'the repository has other things to do', { object: 'hot' })
+      }
+      const looked = driver.diff?.(manifest, {}, { context: contextFor(), source: { ...bench.source(), read } })
+      await expect(looked).rejects.toMatchObject({ code, object: 'hot' })
+    }
+    const { store } = bench.repository
+    const key = manifest.artifacts.find(({ part }) => part === 'index')?.key ?? ''
+    store.overwrite(key, (await readAll(store, key)).subarray(0, -1))
+    await expect(look()).rejects.toMatchObject({ code: 'INTEGRITY' })
+  })
+})
+
+const readme = await readFile('src/drivers/bucket/README.md', 'utf8')
+const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
+
+describe('the README of bucket', () => {
+  it('shows a configuration that holds', () => {
+    const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
+    expect(sourceSchema.parse(sources['photos'])).toMatchObject({ driver: 'bucket', tags: true, packSize: '256MB' })
+  })
+
+  it('takes one object out of a point by hand', async () => {
+    const dir = shop.scratchRoot
+    await put(shop.client, 'photos/logo.png', { body: 'the logo' })
+    const manifest = await takePoint(shop.driver(), repository, nextRequest())
+    for (const { key } of manifest.artifacts) {
+      const chunks: Buffer[] = []
+      for await (const chunk of await repository.store.get(key)) chunks.push(Buffer.from(chunk as Buffer))
+      await writeFile(join(dir, basename(key)), Buffer.concat(chunks))
+    }
+    await writeFile(join(dir, 'key.txt'), await readFile(repository.identity.file))
+    await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
+    expect(await readFile(join(dir, 'logo.png'), 'utf8')).toBe('the logo')
+  })
 })

@@ -1,12 +1,12 @@
 import { join } from 'node:path'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
-import { afterEach, beforeEach, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createBackupActivities } from '../../activities/backup.ts'
 import type { Services } from '../../activities/services.ts'
 import { put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { readStaged } from '../../src/catalog/staged.ts'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
-import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
+import type { ArtifactSource, CaptureRequest, SourceDriver } from '../../src/drivers/driver.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { inActivity } from '../support/activity.ts'
@@ -16,15 +16,18 @@ import { catalogOn } from '../support/catalog.ts'
 let bench: Bench
 let shop: Bench['shop']
 let driver: SourceDriver
-beforeEach(async () => {
-  bench = await openBench()
+let request: CaptureRequest
+let kept: Artifact | undefined
+beforeAll(async () => {
+  bench = await openBench(undefined, 40)
   shop = bench.shop
   driver = shop.driver({ packSize: '64kB', concurrency: 1 })
 })
-afterEach(() => bench?.close())
-
-const request = nextRequest()
-let kept: Artifact | undefined
+afterAll(() => bench?.close())
+beforeEach(() => {
+  request = nextRequest()
+  kept = undefined
+})
 
 /** One more try of the same run: stopped once it has packed so many objects, or never. */
 function tryOnce(attempt: number, stopAt = Number.POSITIVE_INFINITY, source: ArtifactSource = bench.source()): Promise<Manifest> {
@@ -49,7 +52,6 @@ async function prove(manifest: Manifest): Promise<void> {
 }
 
 it('a capture that was killed goes on after the packs that it had stored, also the third time', async () => {
-  kept = undefined
   await expect(tryOnce(1, 15)).rejects.toMatchObject({ code: 'CANCELLED' })
   expect(kept).toBeDefined()
   const first = kept
@@ -100,8 +102,15 @@ it('the steps of a backup hand on what was kept, by their heartbeats', async () 
   expect(new Set(artifacts.map(({ key }) => tryOf(key)))).toEqual(new Set([1, 2]))
 })
 
+it('a worker that cannot read what was kept packs all of it anew', async () => {
+  await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
+  const manifest = await tryOnce(2, undefined, createSource({ store: bench.repository.store }))
+  expect(packsOf(manifest, 1)).toEqual([])
+  await prove(manifest)
+})
+
+// Last, because it changes the bucket.
 it('what changed between the tries is packed anew, what was deleted is not in the point', async () => {
-  kept = undefined
   await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
   await put(shop.client, 'photos/0/0004.jpg', { body: 'changed' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/0/0008.jpg' }))
@@ -113,12 +122,4 @@ it('what changed between the tries is packed anew, what was deleted is not in th
   await put(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
   await bench.restoreLive(driver, manifest)
   expect(await shop.contents()).toBe(now)
-})
-
-it('a worker that cannot read what was kept packs all of it anew', async () => {
-  kept = undefined
-  await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
-  const manifest = await tryOnce(2, undefined, createSource({ store: bench.repository.store }))
-  expect(packsOf(manifest, 1)).toEqual([])
-  await prove(manifest)
 })

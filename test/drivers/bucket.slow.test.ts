@@ -34,7 +34,7 @@ async function openHarness(): Promise<DriverHarness> {
         { name: 'other size', key: 'readme.txt', bytes: 7 },
         { name: 'no such key', key: 'nope' },
         { name: 'a deleted one', key: 'gone.txt' },
-        { name: 'too few', prefix: 'photos/', atLeast: 42 },
+        { name: 'too few', prefix: 'photos/', atLeast: 14 },
       ],
     },
     leaks: async ({ dir }) => (((await stat(dir)).mode & 0o777) === 0o700 ? [] : ['others may enter the copy']),

@@ -1,4 +1,4 @@
-/** A bucket on a real S3 server, filled as the sample is. */
+/** A bucket on a real S3 server, filled like the sample, with fewer photos. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -80,11 +80,12 @@ export async function standIn(): Promise<Stage> {
   return { access, createBucket, stop: moto.stop }
 }
 
-export async function openShop(start: () => Promise<Stage> = realServer): Promise<Shop> {
+export async function openShop(start: () => Promise<Stage> = realServer, photos = 12): Promise<Shop> {
   const { access, createBucket, stop } = await start()
   await createBucket(SHOP_BUCKET)
   const client = clientOf(access)
-  await fillBucket(client)
+  // Larger than a pack, and than the 1 MiB up to which the driver reads an object into memory.
+  await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   return {
     client,
@@ -113,8 +114,8 @@ async function removeBucket(client: S3Client, Bucket: string): Promise<number> {
 }
 
 /** A shop, and a repository for points of it. */
-export async function openBench(start?: () => Promise<Stage>) {
-  const shop = await openShop(start)
+export async function openBench(start?: () => Promise<Stage>, photos?: number) {
+  const shop = await openShop(start, photos)
   const repository = await openRepository()
   const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
   const place = (name: string, choice: RestoreChoice = {}) => ({ dir: join(shop.scratchRoot, name), choice })
