@@ -125,7 +125,7 @@ describe('copies', () => {
   let driver: SourceDriver
   beforeEach(async () => {
     // More objects than a verification samples.
-    bench = await openBench(undefined, 20)
+    bench = await openBench(20)
     shop = bench.shop
     await shop.createBucket(DR)
     await versioned(DR)

@@ -19,7 +19,7 @@ let driver: SourceDriver
 let request: CaptureRequest
 let kept: Artifact | undefined
 beforeAll(async () => {
-  bench = await openBench(undefined, 40)
+  bench = await openBench(40)
   shop = bench.shop
   driver = shop.driver({ packSize: '64kB', concurrency: 1 })
 })

@@ -1,5 +1,5 @@
 /** SeaweedFS as a source: its listings have an order of their own, and gaps where a page ends. */
-import { mkdtemp, readFile, rm } from 'node:fs/promises'
+import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { PutBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
@@ -7,7 +7,6 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { clientOf, put } from '../../scripts/sources/bucket.ts'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
-import { messageOf } from '../../src/core/errors.ts'
 import { createSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -66,13 +65,5 @@ describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
     expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
     const forgotten = expect.stringContaining('left 2 objects out of its listing, like "q"')
     expect(manifest.warnings).toEqual(bucket === 'plain' ? [forgotten] : [])
-    if (bucket === 'plain') return
-    // Its listing of versions has gaps of its own: what cannot be restored whole is refused.
-    const choice = { to: new Date().toISOString() }
-    const earlier = await driver.restore(contextFor(), manifest, source, { dir: join(dir, `${bucket}-earlier`), choice }).then(
-      async (restored) => (await readFile(join(restored.target.dir, 'index.ndjson'), 'utf8')).trimEnd().split('\n').length,
-      (error: unknown) => messageOf(error),
-    )
-    expect([keys.length, expect.stringMatching(/leaves objects out of its listing of versions/)]).toContainEqual(earlier)
   })
 })

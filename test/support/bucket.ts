@@ -2,16 +2,8 @@
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import {
-  CreateBucketCommand,
-  DeleteBucketCommand,
-  DeleteObjectCommand,
-  GetObjectCommand,
-  ListObjectVersionsCommand,
-  type S3Client,
-} from '@aws-sdk/client-s3'
+import { DeleteBucketCommand, DeleteObjectCommand, GetObjectCommand, ListObjectVersionsCommand, type S3Client } from '@aws-sdk/client-s3'
 import { type Access, bucketContents, clientOf, fillBucket, openUploads, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
-import { startMoto } from '../../scripts/toolbox/moto.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
 import { createBucket } from '../../src/drivers/bucket/index.ts'
@@ -68,20 +60,8 @@ async function realServer(): Promise<Stage> {
   }
 }
 
-/** For what the real one does not know: the times of replaced versions, and rules of a life cycle. */
-export async function standIn(): Promise<Stage> {
-  const moto = await startMoto()
-  const access = { endpoint: moto.endpoint, caFile: undefined, accessKeyId: 'test', secretAccessKey: 'test' }
-  const createBucket = async (Bucket: string) => {
-    const client = clientOf(access)
-    await client.send(new CreateBucketCommand({ Bucket }))
-    client.destroy()
-  }
-  return { access, createBucket, stop: moto.stop }
-}
-
-export async function openShop(start: () => Promise<Stage> = realServer, photos = 12): Promise<Shop> {
-  const { access, createBucket, stop } = await start()
+export async function openShop(photos = 12): Promise<Shop> {
+  const { access, createBucket, stop } = await realServer()
   await createBucket(SHOP_BUCKET)
   const client = clientOf(access)
   // Larger than a pack, and than the 1 MiB up to which the driver reads an object into memory.
@@ -114,8 +94,8 @@ async function removeBucket(client: S3Client, Bucket: string): Promise<number> {
 }
 
 /** A shop, and a repository for points of it. */
-export async function openBench(start?: () => Promise<Stage>, photos?: number) {
-  const shop = await openShop(start, photos)
+export async function openBench(photos?: number) {
+  const shop = await openShop(photos)
   const repository = await openRepository()
   const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
   const place = (name: string, choice: RestoreChoice = {}) => ({ dir: join(shop.scratchRoot, name), choice })

@@ -7,6 +7,8 @@ import type { Services } from '../../activities/services.ts'
 import { groupOf } from '../../activities/sites.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
+import { bucketSource } from '../../src/drivers/bucket/config.ts'
+import { createBucket } from '../../src/drivers/bucket/index.ts'
 import { inActivity } from '../support/activity.ts'
 
 const config = (failoverGroups: object = {}) =>
@@ -76,6 +78,19 @@ describe('a refusal', () => {
     const choice = { to: '2026-12-22T10:00:00Z' }
     await inActivity(() => checkRestore({ source: 'shop', id: 'x', target: 'live', confirm: 'east/1', choice }))
     expect(asked).toEqual(['switchWal', 'check'])
+  })
+
+  it.each(['beside', 'live'] as const)('of a bucket restore to a time lists the supported options (target: %s)', async (target) => {
+    const photos = bucketSource.parse({ driver: 'bucket', repository: 'hot', bucket: 'photos', accessKeyId: 'id', secretAccessKey: 'key' })
+    const driver = async () => createBucket({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
+    const own = { ...config(), sources: { photos } }
+    const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
+    const choice = { to: '2026-12-22T10:00:00Z' }
+    expect(await refusalOf(() => inActivity(() => checkRestore({ source: 'photos', id: 'x', target, choice })))).toMatchObject({
+      code: 'INPUT_INVALID',
+      message: 'Cannot restore photos with "to": its driver bucket does not have this option',
+      next: 'leave it out; the driver has parts, into, mode',
+    })
   })
 
   it('of a failover group names those that there are, or says that there is none', async () => {

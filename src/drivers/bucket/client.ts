@@ -116,10 +116,6 @@ const NO_BUCKET = 'create the bucket, or correct its name'
 export const isNoBucket = ({ code, cause }: HoldfastError): boolean =>
   code === 'NOT_FOUND' && (cause as Error | undefined)?.name === 'NoSuchBucket'
 
-/** The store does not know what was asked. */
-export const isUnsupported = (error: unknown): boolean => error instanceof HoldfastError && codeOf(error.cause) === 'STORE_UNSUPPORTED'
-const codeOf = (error: unknown) => (error instanceof HoldfastError ? error.code : undefined)
-
 /** What the layers below say of a repository's store, said of a source. */
 function ofSource(error: unknown, bucket: string): unknown {
   if (!(error instanceof HoldfastError)) return error

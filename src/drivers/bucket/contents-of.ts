@@ -1,16 +1,12 @@
-/** Which contents a restore means: those of the point, or those of a time. */
-import type { RestoreChoice } from '../driver.ts'
-import { contentsAsOf } from './as-of.ts'
+/** Selects where a restore reads objects from: the `copyTo` bucket, or the packs in the repository. */
 import type { Origin } from './client.ts'
 import type { Contents } from './contents.ts'
 import { copiedContents } from './copied-contents.ts'
 import { copiesOf } from './copies.ts'
 import { packedContents } from './extract.ts'
 import type { Point } from './indexed.ts'
-import { takesOf } from './selection.ts'
 
-export function contentsOf(origin: Origin, point: Point, choice: RestoreChoice): Contents {
+export function contentsOf(origin: Origin, point: Point): Contents {
   const copies = copiesOf(origin, point.manifest)
-  if (choice.to === undefined) return copies ? copiedContents(copies, point) : packedContents(point)
-  return contentsAsOf({ origin, time: choice.to, takes: takesOf(origin.config, choice.parts), context: point.context })
+  return copies ? copiedContents(copies, point) : packedContents(point)
 }

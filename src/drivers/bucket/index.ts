@@ -23,12 +23,12 @@ export function createBucket(origin: Origin): SourceDriver {
       hostBound: false,
       parts: true,
       sharesObjects: true,
-      choices: ['parts', 'into', 'mode', 'to'],
+      choices: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(origin, context),
     capture: (context, request, sink) => capture(origin, context, request, sink),
     async restore(context, manifest, source, { dir, to, promote = false, choice }) {
-      requireOneMoment('a point', manifest, to, 'choose the recovery point by its id, or versions of a time: holdfast restore --to')
+      requireOneMoment('a backup of a bucket', manifest, to)
       return restoreScratch(origin, { manifest, source, context }, { dir, promote, ...(choice && { choice }) })
     },
     verify: (context, manifest, target, options) => verify(origin, context, manifest, target, options),

@@ -5,7 +5,6 @@ import { HoldfastError } from '../../core/errors.ts'
 import { type Asked, requireConfirmed } from '../common/confirm.ts'
 import { makeOwnFolder, removeOwnFolder } from '../common/own-folder.ts'
 import type { Filling, LiveRestore, RestoreChoice } from '../driver.ts'
-import { requireKept } from './as-of.ts'
 import { fingerprintOf, type Origin, withBucket } from './client.ts'
 import type { Contents } from './contents.ts'
 import { contentsOf } from './contents-of.ts'
@@ -35,14 +34,12 @@ export function createLive(origin: Origin): LiveRestore {
       const context = looking?.context ?? { signal: new AbortController().signal, onProgress: () => {} }
       await requireNoPoints(origin, choice, context)
       requireConfirmed(manifest, confirm, await asked(choice))
-      const { to } = choice
-      if (to !== undefined) await withBucket(origin, (bucket) => requireKept(bucket, { time: to, context }))
       await requireEmpty(origin, choice, context)
     },
     async restoreAside(context, manifest, source, place) {
       if (!place) throw noFolder(origin)
       try {
-        await readThrough(origin, contentsOf(origin, { manifest, source, context }, place.choice), place)
+        await readThrough(origin, contentsOf(origin, { manifest, source, context }), place)
       } catch (error) {
         throw context.signal.aborted
           ? new HoldfastError('CANCELLED', 'reading the recovery point was cancelled', {
@@ -61,14 +58,7 @@ export function createLive(origin: Origin): LiveRestore {
       requireConfirmed(manifest, confirm, await asked(choice))
       try {
         await makeOwnFolder(dir)
-        return await putBack(
-          origin,
-          contentsOf(origin, { manifest, source, context }, choice),
-          context,
-          dir,
-          choice,
-          recordedSelection(manifest),
-        )
+        return await putBack(origin, contentsOf(origin, { manifest, source, context }), context, dir, choice, recordedSelection(manifest))
       } catch (error) {
         throw context.signal.aborted
           ? new HoldfastError('CANCELLED', `the restore into ${origin.config.bucket} was cancelled`, {

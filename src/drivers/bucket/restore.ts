@@ -33,9 +33,9 @@ export async function restoreScratch(origin: Origin, point: Point, { dir, promot
     })
   try {
     await makeOwnFolder(dir)
-    const copies = promote || choice.to !== undefined ? undefined : copiesOf(origin, point.manifest)
+    const copies = promote ? undefined : copiesOf(origin, point.manifest)
     if (copies) return await onlyIndex(point, copies, dir)
-    const bytes = await fill(contentsOf(origin, point, choice), dir, choice)
+    const bytes = await fill(contentsOf(origin, point), dir, choice)
     context.signal.throwIfAborted()
     const objects = objectsIn(dir)
     return {

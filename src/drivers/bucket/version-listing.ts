@@ -59,21 +59,6 @@ function versionsOn(page: ListObjectVersionsCommandOutput): Version[] {
   )
 }
 
-/** For each key the one that stood at that moment. Within a second nobody knows what came last: then an object rather than none. */
-export async function* versionsAt(versions: AsyncIterable<Version>, time: string): AsyncGenerator<Version> {
-  let best: Version | undefined
-  for await (const one of versions) {
-    if (best && best.key !== one.key) {
-      if (!best.deleted) yield best
-      best = undefined
-    }
-    if (one.modified > time) continue
-    const sameSecond = best?.modified === one.modified && best.deleted && !best.latest && !one.deleted
-    if (!best || one.modified > best.modified || sameSecond) best = one
-  }
-  if (best && !best.deleted) yield best
-}
-
 export async function* byKey(versions: AsyncIterable<Version>) {
   let open: { key: string; versions: Map<string, Version> } | undefined
   for await (const version of versions) {

@@ -1,0 +1,32 @@
+import type { ListObjectVersionsCommand } from '@aws-sdk/client-s3'
+import { expect, it } from 'vitest'
+import type { Bucket } from '../../../src/drivers/bucket/client.ts'
+import { byKey, listVersions } from '../../../src/drivers/bucket/version-listing.ts'
+
+const version = (Key: string, VersionId: string, second: number) => ({ Key, VersionId, LastModified: new Date(second * 1000) })
+
+it('lists all versions of a key that spans two pages, newest first, including delete markers', async () => {
+  const pages: Record<string, object> = {
+    '/': {
+      Versions: [version('a', 'a1', 1), version('b', 'b2', 2)],
+      DeleteMarkers: [version('b', 'b3', 3)],
+      IsTruncated: true,
+      NextKeyMarker: 'b',
+      NextVersionIdMarker: 'b2',
+    },
+    'b/b2': { Versions: [version('b', 'b1', 1), version('c', 'c1', 1)] },
+  }
+  const send = async ({ input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand) =>
+    pages[`${KeyMarker}/${VersionIdMarker}`]
+  const call: Bucket['call'] = (_action, _object, _signal, request) => request()
+  const bucket = { name: 'copies', client: { send }, call } as unknown as Bucket
+  const context = { signal: new AbortController().signal, onProgress: () => {} }
+
+  const found: [string, string[]][] = []
+  for await (const { key, versions } of byKey(listVersions(bucket, { prefix: '' }, context))) found.push([key, [...versions.keys()]])
+  expect(found).toEqual([
+    ['a', ['a1']],
+    ['b', ['b3', 'b2', 'b1']],
+    ['c', ['c1']],
+  ])
+})
