@@ -5,11 +5,10 @@ const api = proto.temporal.api
 export const { History } = api.history.v1
 export const { Schedule } = api.schedule.v1
 export const { Memo, SearchAttributes } = api.common.v1
-export const { GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest } = api.workflowservice.v1
-export const { EventType, IndexedValueType, WorkflowIdConflictPolicy, WorkflowIdReusePolicy } = api.enums.v1
+export const { GetWorkflowExecutionHistoryRequest } = api.workflowservice.v1
+export const { EventType, IndexedValueType } = api.enums.v1
 
 export type HistoryEvent = temporal.api.history.v1.IHistoryEvent
-export type StartedEvent = temporal.api.history.v1.IWorkflowExecutionStartedEventAttributes
 export type ExecutionInfo = temporal.api.workflow.v1.IWorkflowExecutionInfo
 export type Timestamp = { seconds?: unknown; nanos?: number | null }
 

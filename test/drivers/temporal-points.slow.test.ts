@@ -170,7 +170,11 @@ describe('replay', () => {
   let target: Target
   beforeAll(async () => {
     const dir = join(bench.scratch, 'replay')
-    ;({ target } = await bench.driver().restore(contextFor(), first, bench.source, { dir }))
+    const restored = await bench.driver().restore(contextFor(), first, bench.source, { dir })
+    target = restored.target
+    expect(restored.notes).toEqual([
+      `4 runs were open at the time of the backup, and are not restarted. Their histories are in ${dir}/histories/open`,
+    ])
     return () => bench.driver().destroy({ dir })
   })
   const verify = (assertions: UserAssertion[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', assertions })

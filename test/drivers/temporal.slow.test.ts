@@ -276,19 +276,21 @@ describe('a restore into a live namespace', () => {
     })
     expect(notes).toContainEqual(expect.stringMatching(/^2 schedules are now paused. To start one: temporal schedule toggle .*--unpause/))
     expect(notes).toContainEqual(expect.stringContaining('closed runs cannot be restored to a namespace'))
+    expect(notes).toContainEqual(
+      '4 runs were open at the time of the backup, and are not restarted. Their histories are in the recovery point. ' +
+        `To get them as files: holdfast restore orders ${point.id} --part histories`,
+    )
     await liveOf().swap(point, confirm, undefined, filling({}))
     expect(await schedulesOf(client, namespace)).toEqual(found)
     expect(await runs('')).toEqual([])
   })
 
   it('a second time, makes again what was lost since the first', async () => {
-    const choice: RestoreChoice = { parts: ['schedules', 'open'], mode: 'upsert' }
+    const choice: RestoreChoice = { parts: ['schedules'], mode: 'upsert' }
     await restore(choice, { staged: true })
     await client.schedule.getHandle('campaign').delete()
-    await client.workflow.getHandle('subscription-anna').terminate('by mistake')
     await liveOf().swap(point, await liveOf().fingerprint(), undefined, filling(choice, 'again'))
     expect(await client.schedule.getHandle('campaign').describe()).toMatchObject({ scheduleId: 'campaign' })
-    expect((await client.workflow.getHandle('subscription-anna').describe()).status.name).toBe('RUNNING')
   })
 
   it('leaves a schedule that is there alone unless it may replace it, and refuses by default', async () => {
@@ -327,30 +329,6 @@ describe('a restore into a live namespace', () => {
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes: { Amount: 2 } })
     const check = liveOf().check(point, await liveOf().fingerprint(), { mode: 'replace' }, looking())
     await expect(check).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'Amount' })
-    expect(await schedulesOf(client, namespace)).toEqual({})
-  })
-
-  it('starts open runs only where it is told to: as they were started, under new run ids, children left to them, and once', async () => {
-    const choice = { parts: ['open'] }
-    const { confirm, notes } = await restore(choice, { staged: true })
-    const started = async () => {
-      const open = await runs('ExecutionStatus = "Running"')
-      return open.map(({ execution, type }) => `${execution?.workflowId} ${type?.name} ${execution?.runId}`).sort()
-    }
-    await until(async () => (await started()).length === 2, { timeoutMs: 90_000, everyMs: 250, what: 'the runs to be listed' })
-    const found = await started()
-    expect(found.map((line) => line.split(' ').slice(0, 2).join(' '))).toEqual([
-      'subscription-anna subscription',
-      'subscription-boris subscription',
-    ])
-    expect(notes).toContainEqual('2 open runs were started again from the beginning; their 2 children are started by them')
-    const before = await bench.sample.client.workflow.getHandle('subscription-anna').describe()
-    const now = await client.workflow.getHandle('subscription-anna').describe()
-    expect(now.runId).not.toBe(before.runId)
-    expect(now).toMatchObject({ memo: before.memo, taskQueue: before.taskQueue })
-    expect(now.searchAttributes).toMatchObject({ Customer: ['subscription-anna'], Amount: [7] })
-    await liveOf().swap(point, confirm, undefined, filling(choice))
-    expect(await started()).toEqual(found)
     expect(await schedulesOf(client, namespace)).toEqual({})
   })
 

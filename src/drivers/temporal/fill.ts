@@ -1,15 +1,10 @@
 /** Makes in the live namespace what is missing, and says what an operator has to do now. */
-import { mkdir, rm } from 'node:fs/promises'
-import { dirname, join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
-import { partOf } from '../common/part.ts'
 import type { Filling, Swapped } from '../driver.ts'
 import type { Session } from '../../temporal/namespace-session.ts'
 import { addAttributes, archivalOf, findNamespace, registerNamespace, updateNamespace } from './namespace.ts'
-import { type OpenRuns, startOpenRuns } from './open-runs.ts'
-import { extentOf, indexPart } from './records.ts'
-import { createMissing, type Settings, type Wanted } from './recreate.ts'
+import { createMissing, openRunsNotes, type Settings, type Wanted } from './recreate.ts'
 import { findSchedule, isOurs, isPaused, restoredState, updateSchedule } from './schedules.ts'
 
 export interface Fill {
@@ -21,14 +16,13 @@ export interface Fill {
 }
 
 export async function fill(on: Fill): Promise<Swapped> {
-  const { session, settings, wanted, filling } = on
+  const { session, settings, filling } = on
   const { signal } = filling.context
   if (!(await findNamespace(session))) await registerNamespace(session, settings.namespace, signal)
   else if (filling.choice.mode === 'replace') await updateNamespace(session, settings.namespace)
   await addAttributes(session, settings.attributes, signal)
   const left = await fillSchedules(on)
-  const runs = wanted.open ? await startRuns(on) : undefined
-  return { database: session.namespace, notes: notesOf(on, left, runs) }
+  return { database: session.namespace, notes: notesOf(on, left) }
 }
 
 /** Ids of those that were there and were left as they are. */
@@ -56,24 +50,7 @@ async function fillSchedules({ session, manifest, settings, wanted, filling: { c
   return left
 }
 
-/** Their bundles pass through the folder of the restore. */
-async function startRuns({ session, manifest, filling: { context, source, dir } }: Fill): Promise<OpenRuns> {
-  const fileOf = (part: string) => join(dir, part)
-  try {
-    for (const [part, { group }] of Object.entries(extentOf(manifest).bundles)) {
-      if (group !== 'open') continue
-      for (const name of [part, indexPart(part)]) {
-        await mkdir(dirname(fileOf(name)), { recursive: true, mode: 0o700 })
-        await source.toFile(partOf(manifest, name), fileOf(name))
-      }
-    }
-    return await startOpenRuns(session, context, manifest, { dir, fileOf })
-  } finally {
-    await rm(dir, { recursive: true, force: true })
-  }
-}
-
-function notesOf({ session, settings, wanted }: Fill, left: string[], runs: OpenRuns | undefined): string[] {
+function notesOf({ session, manifest, settings, wanted }: Fill, left: string[]): string[] {
   const on = `--address ${session.address} --namespace ${session.namespace}`
   const paused = settings.schedules.filter((record) => !isPaused(record)).length
   const archival = archivalOf(settings.namespace)
@@ -83,11 +60,8 @@ function notesOf({ session, settings, wanted }: Fill, left: string[], runs: Open
       ? [`${paused} schedules are now paused. To start one: temporal schedule toggle ${on} --unpause --schedule-id <id>`]
       : []),
     ...(left.length > 0 ? [`${left.length} existing schedules were not changed: ${some(left)}`] : []),
-    ...(runs
-      ? [`${runs.started.length} open runs were started again from the beginning; their ${runs.children} children are started by them`]
-      : []),
-    ...(runs && runs.there.length > 0 ? [`runs with these ids already exist: ${some(runs.there)}`] : []),
     ...(archival === undefined ? [] : [`archival was on, and must be set up again: ${archival}`]),
+    ...openRunsNotes(manifest),
     'closed runs cannot be restored to a namespace. Their histories are in the recovery point, where you can read and replay them',
   ]
 }

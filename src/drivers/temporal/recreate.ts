@@ -1,15 +1,15 @@
-/** What of a point can be made again in a namespace: its settings, search attributes, schedules, and open runs from their beginning. */
+/** What of a point can be made again in a namespace: its settings, search attributes and schedules. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { readPart } from '../common/part.ts'
 import type { ArtifactSource, RestoreChoice } from '../driver.ts'
 import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
 import type { AttributeTypes, NamespaceRecord } from './namespace.ts'
-import { PARTS } from './records.ts'
+import { extentOf, PARTS } from './records.ts'
 import { createSchedule, type Remaking, type ScheduleRecord } from './schedules.ts'
 
 /** What a restore may be asked for. Histories come along as files where they are wanted; nothing imports them. */
-export const CHOICES = ['namespace', 'search-attributes', 'schedules', 'running-schedules', 'histories', 'open'] as const
+export const CHOICES = ['namespace', 'search-attributes', 'schedules', 'running-schedules', 'histories'] as const
 type Choice = (typeof CHOICES)[number]
 
 export interface Wanted {
@@ -17,8 +17,6 @@ export interface Wanted {
   /** Those that ran run again. */
   running: boolean
   histories: boolean
-  /** Runs that were open are started again, from their beginning. */
-  open: boolean
 }
 
 /** Everything but what acts by itself, where nothing is chosen. The namespace and its attributes are always needed. */
@@ -33,9 +31,21 @@ export function wantedOf(manifest: Manifest, { parts }: RestoreChoice = {}): Wan
   return {
     schedules: !parts || has('schedules', 'running-schedules'),
     running: has('running-schedules'),
-    histories: !parts || has('histories', 'open'),
-    open: has('open'),
+    histories: !parts || has('histories'),
   }
+}
+
+/**
+ * Returns a note that tells the operator that open runs are not restarted, and where their histories are. Returns no note if the
+ * backup found no open runs. `folder` is the path of the open runs' histories, if the restore wrote them to disk.
+ */
+export function openRunsNotes(manifest: Manifest, folder?: string): string[] {
+  if (!manifest.inventory?.['open runs']) return ['open runs are not restarted, and this recovery point does not have their histories']
+  const count = Object.values(extentOf(manifest).bundles).reduce((sum, { statuses }) => sum + (statuses['Running'] ?? 0), 0)
+  if (count === 0) return []
+  const command = `holdfast restore ${manifest.source} ${manifest.id} --part histories`
+  const location = folder ?? `the recovery point. To get them as files: ${command}`
+  return [`${count} runs were open at the time of the backup, and are not restarted. Their histories are in ${location}`]
 }
 
 /** The small parts, as they were written. */

@@ -9,10 +9,9 @@ import { partOf } from '../common/part.ts'
 import type { ArtifactSource, DriverContext, DriverWiring, RestoreChoice, Restored } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { addAttributes, registerNamespace } from './namespace.ts'
-import { startOpenRuns } from './open-runs.ts'
 import { histories } from './read-bundle.ts'
 import { extentOf, indexPart } from './records.ts'
-import { createMissing, readSettings, type Settings, type Wanted, wantedOf } from './recreate.ts'
+import { createMissing, openRunsNotes, readSettings, type Settings, type Wanted, wantedOf } from './recreate.ts'
 import { destroyScratch, makeScratch, withScratch } from './scratch.ts'
 
 /** What a verification compares with; kept beside the instance. */
@@ -45,9 +44,10 @@ export async function restoreScratch(
         // Never running in a scratch place, whatever was chosen.
         await createMissing(session, record, { point: `${manifest.source}/${manifest.id}`, running: false, dir })
       }
-      if (wanted.open) await startOpenRuns(session, context, manifest, { dir, fileOf: (part) => histories(dir, part) })
+      const notes = openRunsNotes(manifest, wanted.histories ? histories(dir, 'open') : undefined)
       const connect = `temporal schedule list --address ${address} --namespace ${shellWord(namespace)}`
-      return { target: { kind: 'scratch' as const, dir, connection: address, database: namespace, connect }, bytes }
+      const target = { kind: 'scratch' as const, dir, connection: address, database: namespace, connect }
+      return { target, bytes, ...(notes.length > 0 && { notes }) }
     })
   } catch (error) {
     await destroyScratch(config, wiring, dir)

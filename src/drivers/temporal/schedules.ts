@@ -90,7 +90,7 @@ export interface Remaking {
 }
 
 /** A request that the server has answered before makes nothing, also where what it made then is gone. */
-export const requestIdOf = (dir: string, id: string): string => digestOf(Buffer.from(`${dir} ${id}`))
+const requestIdOf = (dir: string, id: string): string => digestOf(Buffer.from(`${dir} ${id}`))
 
 /** Makes it as it was, paused unless `running` and it ran. */
 export async function createSchedule(session: Session, record: ScheduleRecord, { point, running, dir }: Remaking): Promise<void> {

@@ -8,8 +8,6 @@ import type { TemporalSourceConfig } from './config.ts'
 import type { Session } from '../../temporal/namespace-session.ts'
 import { bundleAssertions } from './verify-bundles.ts'
 import { findNamespace, namespaceFacts, readAttributes } from './namespace.ts'
-import { openRunsIn } from './open-runs.ts'
-import { histories } from './read-bundle.ts'
 import { ask, isReplay } from './questions.ts'
 import { type Kept, keptFile } from './restore.ts'
 import { definitionOf, findSchedules, isPaused, listSchedules, type ScheduleRecord } from './schedules.ts'
@@ -55,7 +53,7 @@ async function assertionsOf(on: Verification, { depth, assertions }: VerifyOptio
     { name: 'engine', ok: true, expected: 'answers', actual: 'answers' },
     ...(await settingsAssertions(on)),
     ...(await scheduleAssertions(on)),
-    ...(await runAssertions(on, depth)),
+    ...(on.kept.wanted.histories ? await bundleAssertions(on.context, on.manifest, on.target.dir, depth) : []),
   ]
   for (const assertion of assertions) found.push(await ask(on, assertion))
   if (depth === 'full' && !assertions.some(isReplay) && on.kept.wanted.histories) found.push(REPLAY_NOT_ASKED)
@@ -114,26 +112,3 @@ const names = (records: readonly { id: string }[]): string =>
     .map(({ id }) => id)
     .sort()
     .join(', ') || 'none'
-
-async function runAssertions(on: Verification, depth: 'restore' | 'full'): Promise<Assertion[]> {
-  const { manifest, target, kept, context } = on
-  if (!kept.wanted.histories) return []
-  const found = await bundleAssertions(context, manifest, target.dir, depth)
-  return kept.wanted.open ? [...found, await startedAssertion(on)] : found
-}
-
-/** Each goes on there again; children are left to their parents. */
-async function startedAssertion({ session, manifest, target }: Verification): Promise<Assertion> {
-  const missing: string[] = []
-  let wanted = 0
-  for await (const { line, events } of openRunsIn(manifest, (part) => histories(target.dir, part))) {
-    if (events[0]?.workflowExecutionStartedEventAttributes?.parentWorkflowExecution) continue
-    wanted += 1
-    const { workflowId } = line
-    const there = await session
-      .ask(({ workflowService }) => workflowService.describeWorkflowExecution({ namespace: session.namespace, execution: { workflowId } }))
-      .catch(() => undefined)
-    if (there?.workflowExecutionInfo?.type?.name !== line.type) missing.push(workflowId)
-  }
-  return same('open runs', `${wanted} started again`, missing.length === 0 ? `${wanted} started again` : `not there: ${missing.join(', ')}`)
-}
