@@ -9,7 +9,7 @@ import type { LiveRestore, RestoreChoice, SourceDriver, Target } from '../../src
 import { processesIn } from '../../src/process/in-folder.ts'
 import { until } from '../../src/process/wait.ts'
 import { placeOf } from '../../src/temporal/namespace-session.ts'
-import { contextFor, describeDriver, type DriverHarness, failures, type Tampering } from '../conformance/driver.ts'
+import { contextFor, describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
 import { openTemporalBench, schedulesOf, type TemporalBench } from '../support/temporal.ts'
 
 // No test changes the sample.
@@ -337,16 +337,6 @@ describe('a restore into a live namespace', () => {
   })
 })
 
-async function namespacesOf({ address }: TemporalServer): Promise<string[]> {
-  const connection = await Connection.connect({ address })
-  const { namespaces } = await connection.workflowService.listNamespaces({ pageSize: 100 })
-  await connection.close()
-  return namespaces
-    .map(({ namespaceInfo }) => namespaceInfo?.name ?? '')
-    .filter((name) => !/-deleted-/.test(name))
-    .sort()
-}
-
 describe('a source', () => {
   it('that does not answer is a failure that passes, a namespace that is not there is none', async () => {
     await expect(bench.driver({ address: '127.0.0.1:1' }).preflight(contextFor())).rejects.toMatchObject({
@@ -386,36 +376,5 @@ describe('a source', () => {
     })
     expect(await placeOf({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options()).toHaveProperty('tls')
     expect(await placeOf({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty('tls')
-  })
-})
-
-describe('a proof on a cluster that the source names', () => {
-  it('makes a namespace of its own there and deletes it, from another process too, and starts no server', async () => {
-    const scratch = { address: other.address, namespace: 'tried' }
-    const before = await namespacesOf(other)
-    const dir = join(bench.scratch, 'proof-1')
-    const driver = bench.driver({ scratch, programs: { temporal: '/nowhere/temporal' } })
-    const { target } = await driver.restore(contextFor(), point, bench.source, { dir })
-    expect(target).toMatchObject({ connection: other.address, database: expect.stringMatching(/^tried-[0-9a-f]{16}$/) })
-    expect(await namespacesOf(other)).toEqual([...before, target.database].sort())
-    expect(await processesIn(dir)).toEqual([])
-    expect(failures(await driver.verify(contextFor(), point, target, { depth: 'full', assertions: [] }))).toEqual([])
-    await bench.driver({ scratch }).destroy({ dir })
-    await bench.driver({ scratch }).destroy({ dir })
-    expect(await namespacesOf(other)).toEqual(before)
-  })
-
-  it('has no name that anybody else may have: two at once, in folders of the same name, take nothing from each other', async () => {
-    const scratch = { address: other.address, namespace: 'tried' }
-    const before = await namespacesOf(other)
-    const [one, two] = ['worker-1', 'worker-2'].map((worker) => join(bench.scratch, worker, 'proof'))
-    const driver = bench.driver({ scratch })
-    const first = await driver.restore(contextFor(), point, bench.source, { dir: one ?? '' })
-    const second = await driver.restore(contextFor(), point, bench.source, { dir: two ?? '' })
-    expect(second.target.database).not.toBe(first.target.database)
-    await driver.destroy({ dir: one ?? '' })
-    expect(await namespacesOf(other)).toEqual([...before, second.target.database].sort())
-    await driver.destroy({ dir: two ?? '' })
-    expect(await namespacesOf(other)).toEqual(before)
   })
 })

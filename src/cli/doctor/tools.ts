@@ -72,7 +72,7 @@ export function toolsOf({ repositories, sources, failoverGroups, applications }:
     ),
     ...all.flatMap((source) => (source.driver === 'rocksdb' ? [version(source.programs.ldb, 'takes checkpoints and reads copies')] : [])),
     ...all.flatMap((source) =>
-      source.driver === 'temporal' && !source.scratch ? [version(source.programs.temporal, 'starts a server to verify exports on')] : [],
+      source.driver === 'temporal' ? [version(source.programs.temporal, 'starts a server to verify exports on')] : [],
     ),
     ...(all.some(({ driver }) => driver === 'files' || driver === 'postgres-basebackup')
       ? [version('tar', 'archives and unpacks folders')]

@@ -23,7 +23,9 @@ const runs = z.strictObject({
 })
 const schedule = z.strictObject({ name: assertionName, schedule: z.string().describe('id of a schedule that must exist') })
 
-const cluster = {
+export const temporalSource = z.strictObject({
+  driver: z.literal('temporal'),
+  ...everySource,
   address: z
     .string()
     .regex(/^[^/@\s]+:\d+$/, 'write the address as host:port')
@@ -38,12 +40,6 @@ const cluster = {
     .optional()
     .describe('use TLS; may be empty: {}'),
   apiKey: secret.optional(),
-}
-
-export const temporalSource = z.strictObject({
-  driver: z.literal('temporal'),
-  ...everySource,
-  ...cluster,
   namespace: z.string().min(1).default('default'),
   histories: z
     .strictObject({ open: z.boolean().default(true), closed: z.boolean().default(true) })
@@ -51,10 +47,6 @@ export const temporalSource = z.strictObject({
     .describe('which histories to back up'),
   concurrency: z.number().int().min(1).max(64).default(16).describe('how many histories to read at once; each needs up to 50 MB of memory'),
   settle: duration.default('1m').describe('how long Temporal may take to list a finished run'),
-  scratch: z
-    .strictObject({ ...cluster, namespace: z.string().min(1).default('holdfast-scratch') })
-    .optional()
-    .describe('another Temporal server to verify backups on, in temporary namespaces; by default a dev server on the worker'),
   programs: z.strictObject({ temporal: z.string().default('temporal') }).prefault({}),
   schedules: schedulesOf('scheduled', 'incremental'),
   verify: verifyWith(z.union([replay, runs, schedule])),

@@ -38,10 +38,10 @@ export function createTemporal(config: TemporalSourceConfig, wiring: TemporalWir
           object: `${manifest.source}/${manifest.id}`,
           next: 'leave --mode out, or add --in-place',
         })
-      return restoreScratch(config, wiring, context, manifest, source, { dir, choice })
+      return restoreScratch(config, context, manifest, source, { dir, choice })
     },
-    verify: (context, manifest, target, options) => verify(config, wiring, context, manifest, target, options),
-    destroy: ({ dir }) => destroyScratch(config, wiring, dir),
+    verify: (context, manifest, target, options) => verify(config, context, manifest, target, options),
+    destroy: ({ dir }) => destroyScratch(dir),
     live: createLive(config, place, wiring),
   }
 }

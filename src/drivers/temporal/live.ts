@@ -16,7 +16,7 @@ import { readSettings, wantedOf } from './recreate.ts'
 import { requireFree } from './there.ts'
 import { verify } from './verify.ts'
 
-type Wiring = Pick<DriverWiring, 'secret' | 'orchestrator'>
+type Wiring = Pick<DriverWiring, 'orchestrator'>
 
 export function createLive(config: TemporalSourceConfig, place: Place, wiring: Wiring): LiveRestore {
   const folderOf = (manifest: Manifest) => join(config.scratchDir ?? tmpdir(), `holdfast-restore-${manifest.source}-${manifest.id}`)
@@ -32,8 +32,8 @@ export function createLive(config: TemporalSourceConfig, place: Place, wiring: W
     async restoreAside(context, manifest, source, { dir, choice } = { dir: folderOf(manifest), choice: {} }) {
       try {
         const { mode: _, ...parts } = choice
-        const { target, bytes } = await restoreScratch(config, wiring, context, manifest, source, { dir, choice: parts })
-        const red = (await verify(config, wiring, context, manifest, target, { depth: 'full', assertions: [] })).filter(({ ok }) => !ok)
+        const { target, bytes } = await restoreScratch(config, context, manifest, source, { dir, choice: parts })
+        const red = (await verify(config, context, manifest, target, { depth: 'full', assertions: [] })).filter(({ ok }) => !ok)
         if (red.length === 0) return { database: place.namespace, bytes }
         const found = red.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
         throw new HoldfastError('VERIFY_FAILED', `the restored namespace differs from the manifest: ${found.join('; ')}`, {
@@ -41,14 +41,14 @@ export function createLive(config: TemporalSourceConfig, place: Place, wiring: W
         })
       } finally {
         // The live one is filled from the repository again: what was compared is not needed any more.
-        await destroyScratch(config, wiring, dir)
+        await destroyScratch(dir)
       }
     },
     async swap(manifest, confirm, _oid, filling): Promise<Swapped> {
       if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of a namespace needs the repository', { object: manifest.id })
       return withTemporal(place, filling.context.signal, (session) => bringIn({ config, session, wiring, manifest, confirm, filling }))
     },
-    removeAside: (manifest, { dir } = { dir: folderOf(manifest), choice: {} }) => destroyScratch(config, wiring, dir),
+    removeAside: (manifest, { dir } = { dir: folderOf(manifest), choice: {} }) => destroyScratch(dir),
   }
 }
 

@@ -24,7 +24,7 @@ export async function preflight(config: TemporalSourceConfig, place: Place, cont
       estimateBytes: (1 + Number(count)) * HISTORY_BYTES,
       findings: [
         { name: 'runs', ok: true, required: false, detail: `${count} runs in ${namespace}` },
-        ...(config.scratch ? [] : [await programFinding(config, context.signal)]),
+        await programFinding(config, context.signal),
       ],
     }
   })
@@ -32,7 +32,7 @@ export async function preflight(config: TemporalSourceConfig, place: Place, cont
 
 /** An export needs no server of its own; its proof does. */
 async function programFinding({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<Finding> {
-  const next = 'install the Temporal CLI on the worker, or set programs.temporal or scratch of the source'
+  const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
   const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })
   try {
     const { stdout } = await run({ program: temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })

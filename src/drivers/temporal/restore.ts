@@ -6,7 +6,7 @@ import type { Manifest } from '../../core/records.ts'
 import { shellWord } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import { partOf } from '../common/part.ts'
-import type { ArtifactSource, DriverContext, DriverWiring, RestoreChoice, Restored } from '../driver.ts'
+import type { ArtifactSource, DriverContext, RestoreChoice, Restored } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import { addAttributes, registerNamespace } from './namespace.ts'
 import { histories } from './read-bundle.ts'
@@ -22,20 +22,19 @@ export const keptFile = (dir: string): string => join(dir, 'kept.json')
 
 export async function restoreScratch(
   config: TemporalSourceConfig,
-  wiring: Pick<DriverWiring, 'secret'>,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
   { dir, choice }: { dir: string; choice?: RestoreChoice | undefined },
 ): Promise<Restored> {
   const wanted = wantedOf(manifest, choice)
-  await makeScratch(config, wiring, dir)
+  await makeScratch(config, dir)
   try {
     const settings = await readSettings(manifest, source, wanted)
     await writeFile(keptFile(dir), JSON.stringify({ ...settings, wanted } satisfies Kept))
     const bytes = wanted.histories ? await fetchBundles(context, manifest, source, dir) : 0
     context.onProgress({ phase: 'instance' })
-    return await withScratch(config, wiring, dir, context.signal, async (session) => {
+    return await withScratch(config, dir, context.signal, async (session) => {
       const { address, namespace } = session
       await registerNamespace(session, settings.namespace, context.signal)
       await addAttributes(session, settings.attributes, context.signal)
@@ -50,7 +49,7 @@ export async function restoreScratch(
       return { target, bytes, ...(notes.length > 0 && { notes }) }
     })
   } catch (error) {
-    await destroyScratch(config, wiring, dir)
+    await destroyScratch(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
 }

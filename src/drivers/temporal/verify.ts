@@ -3,7 +3,7 @@ import { readFile } from 'node:fs/promises'
 import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion, Inventory, Manifest } from '../../core/records.ts'
-import type { DriverContext, DriverWiring, Target, UserAssertion } from '../driver.ts'
+import type { DriverContext, Target, UserAssertion } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
 import type { Session } from '../../temporal/namespace-session.ts'
 import { bundleAssertions } from './verify-bundles.ts'
@@ -29,7 +29,6 @@ interface Verification {
 
 export async function verify(
   config: TemporalSourceConfig,
-  wiring: Pick<DriverWiring, 'secret'>,
   context: DriverContext,
   manifest: Manifest,
   target: Target,
@@ -37,7 +36,7 @@ export async function verify(
 ): Promise<Assertion[]> {
   let answered = false
   try {
-    return await withScratch(config, wiring, target.dir, context.signal, async (session) => {
+    return await withScratch(config, target.dir, context.signal, async (session) => {
       answered = true
       const kept = JSON.parse(await readFile(keptFile(target.dir), 'utf8')) as Kept
       return assertionsOf({ config, session, context, manifest, target, kept }, options)
