@@ -8,10 +8,11 @@ import { storeConformance, type StoreUnderTest } from './store.ts'
 
 async function ssh(): Promise<StoreUnderTest> {
   const path = await mkdtemp(join(tmpdir(), 'holdfast-far-'))
-  const { stop, pid: _, ...server } = await startSsh()
+  // With its own HOME, a session does not run the user's shell profile, which can cost more than the command.
+  const { stop, pid: _, ...server } = await startSsh({ settings: [`SetEnv HOME=${path}`] })
   const store = createSshStore({ type: 'ssh', path, ...server })
   return { store, stop: async () => stop().finally(() => rm(path, { recursive: true })) }
 }
 
-// A session for each write: its listing has no pages.
-storeConformance('ssh', ssh, { keepsChecksum: false, many: 120 })
+// A session for each write: its listing has no pages. Twenty exceed the ten sessions that one connection may carry.
+storeConformance('ssh', ssh, { keepsChecksum: false, many: 20 })

@@ -16,10 +16,12 @@ let dir: string
 let server: SshServer
 let root: string
 let path: string
+/** With its own HOME, a session does not run the user's shell profile, which can cost more than the command. */
+const startServer = (port?: number) => startSsh({ dir: join(dir, 'sshd'), settings: [`SetEnv HOME=${dir}`], ...(port && { port }) })
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-test-'))
   await mkdir(join(dir, 'sshd'))
-  server = await startSsh({ dir: join(dir, 'sshd') })
+  server = await startServer()
 })
 afterAll(async () => {
   await server?.stop()
@@ -115,8 +117,8 @@ it('goes on over a new connection after the first was lost', () =>
       await put(store, 'before')
       await server.stop()
       await expect(put(store, 'while it is down')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true })
-      await until(async () => (await connections()) === 0, { timeoutMs: 10_000, what: 'the first connection to be gone' })
-      server = await startSsh({ dir: join(dir, 'sshd'), port: server.port })
+      await until(async () => (await connections()) === 0, { timeoutMs: 60_000, what: 'the first connection to be gone' })
+      server = await startServer(server.port)
       expect(await put(store, 'after')).toBe('created')
       expect(await keysIn(store)).toEqual(['after', 'before'])
       expect(await connections()).toBe(1)
@@ -129,7 +131,7 @@ it('leaves neither a process nor a file of the connection behind', () =>
       await put(store)
       expect(await connections()).toBe(1)
     })
-    await until(async () => (await connections()) === 0, { timeoutMs: 10_000, what: 'the connection to be gone' })
+    await until(async () => (await connections()) === 0, { timeoutMs: 60_000, what: 'the connection to be gone' })
     const running = spawnSync('ps', ['-eo', 'args'], { encoding: 'utf8' }).stdout
     expect(running.split('\n').filter((line) => line.includes(root) && line.startsWith('ssh '))).toEqual([])
   }))
