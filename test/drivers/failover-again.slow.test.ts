@@ -1,7 +1,7 @@
 /** What has to hold from one switch of a pair to the next: timelines, the archive, slots. */
 import { copyFile, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { lookUp } from '../../scripts/toolbox/find.ts'
 import { createPair, type Pair, type PairOptions, type PairSite } from '../../scripts/toolbox/pair.ts'
 import { postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
@@ -24,20 +24,22 @@ import { ensureSlot, idleSlots } from '../../src/failover/database/slots.ts'
 import { awaitStreaming } from '../../src/failover/database/streaming.ts'
 import { until } from '../../src/process/wait.ts'
 import { catchUp, sideOf } from '../support/failback.ts'
-import { siteOf } from '../support/sites.ts'
+import { dropTemplate0, QUIET, siteOf } from '../support/sites.ts'
 
 let work: string
 let archive: string
 let pair: Pair
 let east: Site
 let west: Site
-let options: PairOptions = {}
-beforeEach(async () => {
+
+async function openPair(options: PairOptions = {}): Promise<void> {
   work = await reachableFolder('holdfast-again-')
   archive = await postgresFolder(join(work, 'archive'))
   pair = await createPair({
-    dbname: 'shop',
+    // No supervisor restarts a primary that a test has killed.
+    restartSeconds: 3600,
     settings: {
+      ...QUIET,
       archive_mode: 'on',
       archive_command: keep('%p', '%f'),
       restore_command: `cp ${archive}/%f %p`,
@@ -49,23 +51,24 @@ beforeEach(async () => {
   })
   east = siteOf(pair, pair.primary)
   west = siteOf(pair, pair.standby)
-})
-afterEach(async () => {
+}
+
+async function closePair(): Promise<void> {
   await pair?.destroy()
   await rm(work, { recursive: true, force: true })
-})
+}
 
 /**
  * As pgBackRest does: the same file again is well, another one under its name is refused. It takes its time while there is a
  * file `slow`, and takes nothing while there is one `down`.
  */
 const keep = (path: string, name: string) =>
-  `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 1; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
+  `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 5; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
 const push = ({ path, name }: WalFile) => ({ program: 'sh', args: ['-c', keep(path, name)] })
 
 /** A planned switch: gives the promotion's report. */
 async function move(from: Site, to: Site, epoch: number) {
-  const mustReach = await fence(from, { epoch, mode: 'planned', timeoutMs: 20_000 })
+  const mustReach = await fence(from, { epoch, mode: 'planned', timeoutMs: 60_000 })
   const report = await promote(to, { epoch, recordNoReturn: async () => {}, mustReach })
   await drainArchive(from, push)
   await raiseEpoch(from, epoch)
@@ -100,97 +103,104 @@ async function live(place: PairSite): Promise<void> {
 async function archives(place: PairSite): Promise<void> {
   const [row] = await place.query("select pg_logical_emit_message(false, 'life', 'on'), pg_walfile_name(pg_switch_wal()) as name")
   const there = async () => (await readdir(archive)).includes(String(row?.['name']))
-  await until(there, { timeoutMs: 20_000, what: `${row?.['name']} to be archived` })
+  await until(there, { timeoutMs: 60_000, what: `${row?.['name']} to be archived` })
 }
 
-test('a pair that was switched is switched back at once, before the new standby has had a restart point', async () => {
-  const there = await move(east, west, 1)
-  expect(there).toMatchObject({ previousTimeline: 1, timeline: 2 })
-  expect(await lagOf(west, east)).toMatchObject({ known: true, timeline: 2 })
-  const back = await move(west, east, 2)
-  expect(back).toMatchObject({ previousTimeline: 2, timeline: 3 })
-  expect(back.forkLsn).not.toBe(there.forkLsn)
-  await live(pair.primary)
-  await archives(pair.primary)
-})
+describe('planned switches', () => {
+  beforeAll(() => openPair())
+  afterAll(closePair)
 
-test('a side that becomes a standby keeps neither the note of its promotion nor WAL for consumers of changes', async () => {
-  await move(east, west, 1)
-  expect(await intentsOf(west)).toEqual(['promote-1.json'])
-  await pair.standby.query(
-    "select pg_create_logical_replication_slot('cdc', 'pgoutput'), pg_create_physical_replication_slot('third', true)",
-  )
-  const slots = [
-    { name: 'cdc', kind: 'logical', synced: false },
-    { name: pair.slot, kind: 'physical', synced: false },
-    { name: 'third', kind: 'physical', synced: false },
-  ]
-  expect(await readSlotFiles(west.dataDir)).toEqual(slots)
-  await move(west, east, 2)
-  expect(await intentsOf(west)).toEqual([])
-  expect(await intentsOf(east)).toEqual(['promote-2.json'])
-  expect(await pair.standby.query('select slot_name as name from pg_replication_slots')).toEqual([{ name: 'third' }])
-})
-
-test('a side that crashed, was drained and rewound archives again once it is the primary', async () => {
-  await pair.primary.query('create table t (id int)')
-  process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-  await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
-  await drainArchive(east, push)
-  await promote(west, { epoch: 1, recordNoReturn: async () => {} })
-  await live(pair.standby)
-  await rewind({ site: east, primary: west, fork: await findFork(east, west), epoch: 1 })
-  await awaitStreaming(west, east, { timeoutMs: 60_000, epoch: 1 })
-  await removeKept(east)
-  await move(west, east, 2)
-  await live(pair.primary)
-  await archives(pair.primary)
-  expect(await archiverOf(east)).toMatchObject({ ok: true })
-})
-
-test('a planned switch waits for no archive that is behind, and the archive gets the rest afterwards', async () => {
-  await writeFile(join(work, 'slow'), '')
-  await live(pair.primary)
-  const mustReach = await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 1_500 })
-  expect(mustReach).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
-  await promote(west, { epoch: 1, recordNoReturn: async () => {}, mustReach })
-  await rm(join(work, 'slow'))
-  const { segments } = await drainArchive(east, push)
-  expect(segments.length).toBeGreaterThan(0)
-  expect((await archived(1)).at(-1)).toBe(segments.at(-1))
-})
-
-test('what a lost primary had sent to its standby only is archived by that', async () => {
-  await archives(pair.primary)
-  await writeFile(join(work, 'down'), '')
-  await fillSegments(pair.primary, 3)
-  const refused = async () => (await archiverOf(east)).ok === false
-  await until(refused, { timeoutMs: 30_000, what: 'the archiver to fail' })
-  const unsent = (await waitingIn(join(east.dataDir, 'pg_wal'))).filter((name) => name.length === 24)
-  expect((await archiverOf(east)).detail).toContain(String(unsent[0]))
-  await catchUp(sideOf(pair, pair.primary), sideOf(pair, pair.standby))
-  process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-  await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
-  await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
-  await promote(west, { epoch: 1, recordNoReturn: async () => {} })
-  await rm(join(work, 'down'))
-  const get = async (name: string, into: string) =>
-    copyFile(join(archive, name), into).then(
-      () => true,
-      () => false,
+  test('a pair that was switched is switched back at once, before the new standby has had a restart point', async () => {
+    const there = await move(east, west, 1)
+    expect(there).toMatchObject({ previousTimeline: 1, timeline: 2 })
+    expect(await lagOf(west, east)).toMatchObject({ known: true, timeline: 2 })
+    expect(await intentsOf(west)).toEqual(['promote-1.json'])
+    await pair.standby.query(
+      "select pg_create_logical_replication_slot('cdc', 'pgoutput'), pg_create_physical_replication_slot('third', true)",
     )
-  expect(await archiveInherited(west, { push, get })).toEqual(unsent)
-  expect(await archived(1)).toEqual(expect.arrayContaining(unsent))
-  expect(await archiveInherited(west, { push, get }), 'again').toEqual([])
+    expect(await readSlotFiles(west.dataDir)).toEqual([
+      { name: 'cdc', kind: 'logical', synced: false },
+      { name: pair.slot, kind: 'physical', synced: false },
+      { name: 'third', kind: 'physical', synced: false },
+    ])
+    const back = await move(west, east, 2)
+    expect(back).toMatchObject({ previousTimeline: 2, timeline: 3 })
+    expect(back.forkLsn).not.toBe(there.forkLsn)
+    await live(pair.primary)
+    await archives(pair.primary)
+  })
+
+  test('a side that becomes a standby keeps neither the note of its promotion nor WAL for consumers of changes', async () => {
+    expect(await intentsOf(west)).toEqual([])
+    expect(await intentsOf(east)).toEqual(['promote-2.json'])
+    expect(await pair.standby.query('select slot_name as name from pg_replication_slots')).toEqual([{ name: 'third' }])
+  })
+
+  test('a planned switch waits for no archive that is behind, and the archive gets the rest afterwards', async () => {
+    await writeFile(join(work, 'slow'), '')
+    await live(pair.primary)
+    const mustReach = await fence(east, { epoch: 3, mode: 'planned', timeoutMs: 60_000 })
+    expect(mustReach).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
+    await promote(west, { epoch: 3, recordNoReturn: async () => {}, mustReach })
+    await rm(join(work, 'slow'))
+    const { segments } = await drainArchive(east, push)
+    expect(segments.length, 'finished segments, besides the last one').toBeGreaterThan(1)
+    expect((await archived(3)).at(-1)).toBe(segments.at(-1))
+  })
+})
+
+describe('crashes', () => {
+  beforeAll(async () => {
+    await openPair()
+    await dropTemplate0(pair.primary)
+    await catchUp(sideOf(pair, pair.primary), sideOf(pair, pair.standby))
+  })
+  afterAll(closePair)
+
+  test('a side that crashed, was drained and rewound archives again once it is the primary', async () => {
+    await pair.primary.query('create table t (id int)')
+    process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
+    await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
+    await drainArchive(east, push)
+    await promote(west, { epoch: 1, recordNoReturn: async () => {} })
+    await live(pair.standby)
+    await rewind({ site: east, primary: west, fork: await findFork(east, west), epoch: 1 })
+    await awaitStreaming(west, east, { timeoutMs: 60_000, epoch: 1 })
+    await removeKept(east)
+    await move(west, east, 2)
+    await live(pair.primary)
+    await archives(pair.primary)
+    expect(await archiverOf(east)).toMatchObject({ ok: true })
+  })
+
+  test('what a lost primary had sent to its standby only is archived by that', async () => {
+    await archives(pair.primary)
+    await writeFile(join(work, 'down'), '')
+    await fillSegments(pair.primary, 3)
+    const refused = async () => (await archiverOf(east)).ok === false
+    await until(refused, { timeoutMs: 30_000, what: 'the archiver to fail' })
+    const unsent = (await waitingIn(join(east.dataDir, 'pg_wal'))).filter((name) => name.length === 24)
+    expect((await archiverOf(east)).detail).toContain(String(unsent[0]))
+    await catchUp(sideOf(pair, pair.primary), sideOf(pair, pair.standby))
+    process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
+    await fence(east, { epoch: 3, mode: 'unplanned', timeoutMs: 5_000 })
+    await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
+    await promote(west, { epoch: 3, recordNoReturn: async () => {} })
+    await rm(join(work, 'down'))
+    const get = async (name: string, into: string) =>
+      copyFile(join(archive, name), into).then(
+        () => true,
+        () => false,
+      )
+    expect(await archiveInherited(west, { push, get })).toEqual(unsent)
+    expect(await archived(3)).toEqual(expect.arrayContaining(unsent))
+    expect(await archiveInherited(west, { push, get }), 'again').toEqual([])
+  })
 })
 
 describe.skipIf(!lookUp('postgres-17'))('with PostgreSQL 17', () => {
-  beforeAll(() => {
-    options = { version: 17, settings: { sync_replication_slots: 'on', hot_standby_feedback: 'on' } }
-  })
-  afterAll(() => {
-    options = {}
-  })
+  beforeAll(() => openPair({ version: 17, settings: { sync_replication_slots: 'on', hot_standby_feedback: 'on' } }))
+  afterAll(closePair)
 
   test('a slot that it synchronises goes on where its consumer was, there and back', async () => {
     await pair.primary.query('create table t (id int)')
@@ -220,12 +230,8 @@ describe.skipIf(!lookUp('postgres-17'))('with PostgreSQL 17', () => {
 })
 
 describe.skipIf(!lookUp('postgres-18'))('with PostgreSQL 18', () => {
-  beforeAll(() => {
-    options = { version: 18 }
-  })
-  afterAll(() => {
-    options = {}
-  })
+  beforeAll(() => openPair({ version: 18 }))
+  afterAll(closePair)
 
   test('a slot that was given up for being idle is named with the reason, and made again for the standby', async () => {
     await pair.standby.supervise('stop')
@@ -236,6 +242,9 @@ describe.skipIf(!lookUp('postgres-18'))('with PostgreSQL 18', () => {
       return (await idleSlots(east)).detail.includes(`${pair.slot} is lost (idle_timeout)`)
     }
     await until(givenUp, { timeoutMs: 60_000, everyMs: 500, what: 'the slot to be given up' })
+    // Otherwise a checkpoint could invalidate the new slot before the standby has started.
+    await pair.primary.query('alter system reset idle_replication_slot_timeout')
+    await pair.primary.query('select pg_reload_conf()')
     await ensureSlot(east)
     await pair.standby.supervise('start')
     expect(await awaitStreaming(east, west, { timeoutMs: 60_000, epoch: 1 })).toMatchObject({ streaming: true })

@@ -38,6 +38,7 @@ import {
   type Side,
   sideOf,
 } from '../support/failback.ts'
+import { dropTemplate0, QUIET } from '../support/sites.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
 import { writeBehindTheFork } from '../support/lost-writer.ts'
 
@@ -51,10 +52,11 @@ const STREAM = { timeoutMs: 90_000 }
 beforeAll(async () => {
   folder = await reachableFolder('holdfast-failback-')
   // A crash that only the test ends: no supervisor starts anything in between.
-  pair = await createPair({ dbname: 'shop', restartSeconds: 3600 })
+  pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: QUIET })
+  await dropTemplate0(pair.primary)
   east = sideOf(pair, pair.primary)
   west = sideOf(pair, pair.standby)
-  await pair.primary.query('create database side')
+  await pair.primary.query('create database side strategy file_copy')
   await pair.primary.query(
     "create table items (id int primary key, v text); insert into items select g, 'base' from generate_series(1, 20) g; create table untouched (id int); insert into untouched values (1)",
   )
@@ -251,7 +253,7 @@ test('where the old WAL is gone the loss is said to be unknown, the rewind fails
 })
 
 test('after a clean switch nothing was lost, and the demoted side streams without a rewind', async () => {
-  const { lsn, timeline } = await fence(west.site, { epoch: 4, mode: 'planned', timeoutMs: 20_000 })
+  const { lsn, timeline } = await fence(west.site, { epoch: 4, mode: 'planned', timeoutMs: 60_000 })
   await promote(east.site, { epoch: 4, recordNoReturn: async () => {}, mustReach: { lsn, timeline } })
   const fork = await findFork(west.site, east.site)
   expect(await exportLostWrites({ old: west.site, fork, sink: folderSink(join(folder, 'clean')) })).toMatchObject({
@@ -297,7 +299,7 @@ test('a canary whose table runs code of somebody else is not written, and the wa
 })
 
 test('a site is looked at and written to without running what the owner of its database put in the place of functions', async () => {
-  await east.place.query('create database trapped')
+  await east.place.query('create database trapped strategy file_copy')
   await setTraps(east.place, 'trapped')
   const site = { ...east.site, database: { ...east.site.database, dbname: 'trapped' } }
   expect(await inspectSite(site)).toMatchObject({ role: 'primary' })

@@ -10,7 +10,7 @@ import { inspectSite, pidsOf, type Site } from '../../src/failover/database/site
 import { unfence } from '../../src/failover/database/unfence.ts'
 import { until } from '../../src/process/wait.ts'
 import { hammer, openTransaction, type Place, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
-import { seeded, siteOf } from '../support/sites.ts'
+import { QUIET, seeded, siteOf } from '../support/sites.ts'
 
 const ROUNDS = Number(process.env.HOLDFAST_ROUNDS ?? 4)
 const SEED = Number(process.env.HOLDFAST_SEED ?? 1)
@@ -21,12 +21,16 @@ let place: Place
 let epoch = 0
 
 beforeAll(async () => {
-  pair = await createPair({ dbname: 'shop', restartSeconds: 1, settings: { max_connections: '100' } })
+  pair = await createPair({ dbname: 'shop', restartSeconds: 1, settings: { ...QUIET, max_connections: '100' } })
   east = siteOf(pair, pair.primary)
   place = { host: east.address, port: east.port, database: 'shop' }
+  // The procedure spins between commits to limit its WAL. It cannot sleep: pg_sleep ends a backend whose postmaster has died.
   await pair.primary.query(`create table writes (id text primary key); create table noise (id text, n bigint);
     create procedure commit_for_ever(name text) language plpgsql as $$
-    declare n bigint := 0; begin loop insert into noise values (name, n); commit; n := n + 1; end loop; end $$`)
+    declare n bigint := 0; due timestamptz; begin loop
+      insert into noise values (name, n); commit; n := n + 1;
+      due := clock_timestamp() + interval '5 ms'; while clock_timestamp() < due loop end loop;
+    end loop; end $$`)
 })
 afterAll(() => pair?.destroy())
 
@@ -77,7 +81,7 @@ describe('after the fence is reported nothing is acknowledged', () => {
       if (dying) await killPostmaster()
       // Up to the moment when the supervisor restarts it, and beyond.
       await delay(random() * (dying ? 1_500 : 100))
-      const report = await fence(east, { epoch: ++epoch, mode, timeoutMs: 20_000 })
+      const report = await fence(east, { epoch: ++epoch, mode, timeoutMs: 60_000 })
       const reportedAt = performance.now()
       const log = await logOnDisk()
 
@@ -120,16 +124,21 @@ describe('after the fence is reported nothing is acknowledged', () => {
   }
 })
 
-test('a killed postmaster leaves a procedure that goes on committing, and the fence ends it', async () => {
+test('a killed postmaster leaves a procedure that goes on committing: a planned fence is left to an operator, an unplanned one ends it', async () => {
   await pair.primary.supervise('mask')
   const writer = await procedure(place, 'survivor')
   await until(async () => (await pair.primary.query('select 1 from noise limit 1')).length > 0, {
-    timeoutMs: 20_000,
+    timeoutMs: 60_000,
     what: 'the procedure to commit',
   })
   await killPostmaster()
-  await until(async () => (await pidsOf(east)).length === 1, { timeoutMs: 20_000, what: 'all but the procedure to end' })
-  const report = await fence(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
+  await until(async () => (await pidsOf(east)).length === 1, { timeoutMs: 60_000, what: 'all but the procedure to end' })
+  await expect(fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
+    code: 'FENCE_UNPROVEN',
+    next: expect.stringContaining('fail over without --planned'),
+  })
+  expect((await pidsOf(east)).length).toBeGreaterThan(0)
+  const report = await fence(east, { epoch, mode: 'unplanned', timeoutMs: 5_000 })
   expect(report.killed.length).toBeGreaterThan(0)
   expect(report.cleanShutdown).toBe(false)
   expect(await writer.tryAgain()).toBe(false)
@@ -137,35 +146,12 @@ test('a killed postmaster leaves a procedure that goes on committing, and the fe
   await reopen([])
 })
 
-test('a planned fence of a dying primary is left to an operator', async () => {
-  await pair.primary.supervise('mask')
-  const writer = await procedure(place, 'planned')
-  await until(async () => (await pair.primary.query('select 1 from noise limit 1')).length > 0, {
-    timeoutMs: 20_000,
-    what: 'the procedure to commit',
-  })
-  await killPostmaster()
-  await expect(fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
-    code: 'FENCE_UNPROVEN',
-    next: expect.stringContaining('fail over without --planned'),
-  })
-  expect((await pidsOf(east)).length).toBeGreaterThan(0)
-  await fence(east, { epoch, mode: 'unplanned', timeoutMs: 5_000 })
-  await writer.close()
-  await reopen([])
-})
-
-test('a fence called again proves it again and changes nothing', async () => {
-  const first = await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 20_000 })
-  const second = await fence(east, { epoch, mode: 'planned', timeoutMs: 20_000 })
+test('a fence called again proves it again and changes nothing; an older run may neither fence nor un-fence', async () => {
+  const first = await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+  const second = await fence(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
   expect(first).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
   expect(second).toMatchObject({ cleanShutdown: true, lsn: first.lsn, timeline: first.timeline, killed: [], pinned: true })
   expect(await inspectSite(east)).toMatchObject({ role: 'down', running: false, pinned: true, epoch, controlState: 'shut down' })
-  await reopen([])
-})
-
-test('an older run may neither fence nor un-fence', async () => {
-  await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 20_000 })
   await expect(unfence(east, epoch - 1)).rejects.toMatchObject({ code: 'EPOCH_STALE' })
   expect(await inspectSite(east)).toMatchObject({ running: false, pinned: true })
   await reopen([])

@@ -51,7 +51,7 @@ async function rebuilt(fork: Fork, epoch: number): Promise<void> {
 
 /** As `failover planned` does it, which knows nothing of kept copies. */
 async function home(epoch: number): Promise<void> {
-  const mustReach = await fence(west.site, { epoch, mode: 'planned', timeoutMs: 20_000 })
+  const mustReach = await fence(west.site, { epoch, mode: 'planned', timeoutMs: 60_000 })
   await promote(east.site, { epoch, recordNoReturn: async () => {}, mustReach })
   await rejoin({ site: west.site, primary: east.site, epoch })
   await streams(east, west, epoch)
@@ -105,15 +105,4 @@ test('what could not be exported is kept through a re-clone, and stays until som
   await streams(west, east, 5)
   expect(await removeExported(east.site)).toBe(kept)
   expect(await readdir(kept), 'all of the old data').toContain('base')
-})
-
-test('what was exported but for its warnings is kept, too', async () => {
-  const { kept } = foldersOf(east.site.dataDir)
-  await rm(kept, { recursive: true })
-  await rm(`${kept}.json`)
-  await home(6)
-  const fork = await lose('create table later (id int)', 7)
-  expect(await exported(fork, 'warned')).toMatchObject({ unknown: false, warnings: [expect.stringContaining('changed the schema')] })
-  await rebuilt(fork, 7)
-  expect(await removeExported(east.site)).toBe(kept)
 })

@@ -38,11 +38,11 @@ beforeAll(async () => {
   folder = await reachableFolder('holdfast-lost-')
   ;({ pair, east, west } = await openSides())
   for (const name of ['temporary', 'changed', ...Object.keys(DROPS)]) {
-    await east.place.query(`create database ${name}`)
+    await east.place.query(`create database ${name} strategy file_copy`)
     await east.place.query('create table t (id int primary key, v text); create table old (id int)', name)
   }
   for (const [name, [before]] of Object.entries(DROPS)) await east.place.query(before, name)
-  await east.place.query('create database trapped')
+  await east.place.query('create database trapped strategy file_copy')
   await setTraps(east.place, 'trapped')
   await catchUp(east, west)
   await holdBack(west)

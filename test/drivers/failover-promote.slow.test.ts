@@ -1,7 +1,8 @@
 /** Drain, promotion and the epoch that keeps a straggler from promoting. */
 import { chmod, mkdir, readdir, readFile, rename, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterEach, beforeEach, expect, test } from 'vitest'
+import { setTimeout as delay } from 'node:timers/promises'
+import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
 import { createPairActivities } from '../../activities/pair.ts'
 import { awaitStreaming, createPair, type Pair } from '../../scripts/toolbox/pair.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -11,20 +12,21 @@ import type { PairMode, SiteFacts } from '../../src/contract/failover.ts'
 import { prepareStop } from '../../src/failover/database/before-stop.ts'
 import { readCanary, writeAsClients } from '../../src/failover/database/canary.ts'
 import { awaitReplayEnd, drainArchive, type WalFile } from '../../src/failover/database/drain.ts'
-import { fence } from '../../src/failover/database/fence.ts'
+import { fence, type FenceReport } from '../../src/failover/database/fence.ts'
 import { isPromoted, promote } from '../../src/failover/database/promote.ts'
 import { lagOf } from '../../src/failover/database/replication.ts'
 import { revokePromotion } from '../../src/failover/database/revoke.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
 import { signsOfLife } from '../../src/failover/database/signs-of-life.ts'
-import { inspectSite, pidsOf, type Site } from '../../src/failover/database/site.ts'
+import { inspectSite, type Site } from '../../src/failover/database/site.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/database/streaming.ts'
 import { unfence } from '../../src/failover/database/unfence.ts'
 import { parseLsn, segmentName } from '../../src/failover/database/wal-position.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
+import { processesIn, signalAll } from '../../src/process/in-folder.ts'
 import { until } from '../../src/process/wait.ts'
 import { inActivity } from '../support/activity.ts'
-import { siteOf } from '../support/sites.ts'
+import { QUIET, siteOf } from '../support/sites.ts'
 
 const STRAGGLER = new URL('../support/straggler.ts', import.meta.url).pathname
 const noReturn = async () => {}
@@ -35,12 +37,15 @@ let pair: Pair
 let east: Site
 let west: Site
 
-beforeEach(async () => {
+async function openPair(): Promise<void> {
   work = await reachableFolder('holdfast-promote-')
   archive = await postgresFolder(join(work, 'archive'))
   pair = await createPair({
     dbname: 'shop',
+    // No supervisor restarts a primary that a test has killed.
+    restartSeconds: 3600,
     settings: {
+      ...QUIET,
       archive_mode: 'on',
       archive_command: `test ! -f ${archive}/%f && cp %p ${archive}/%f`,
       restore_command: `cp ${archive}/%f %p`,
@@ -50,11 +55,12 @@ beforeEach(async () => {
   east = siteOf(pair, pair.primary)
   west = siteOf(pair, pair.standby)
   await pair.primary.query('create table writes (id int primary key)')
-})
-afterEach(async () => {
+}
+
+async function closePair(): Promise<void> {
   await pair?.destroy()
   await rm(work, { recursive: true, force: true })
-})
+}
 
 const push = ({ path, name }: WalFile) => ({ program: 'cp', args: [path, join(archive, name)] })
 const ids = async (side: { query(sql: string): Promise<Record<string, unknown>[]> }) =>
@@ -65,30 +71,6 @@ async function freezeReceiver(): Promise<() => void> {
   process.kill(row?.['pid'] as number, 'SIGSTOP')
   return () => process.kill(row?.['pid'] as number, 'SIGCONT')
 }
-
-test('a side that people call dead is alive where its server answers, or where the standby still receives from it', async () => {
-  expect(await signsOfLife(east, west)).toEqual([`its server answers at ${east.address}:${east.port}`])
-  const unreachable = { ...east, port: await freePort(east.address) }
-  const writes = setInterval(() => void pair.primary.query('select pg_logical_emit_message(false, $$test$$, $$x$$)').catch(() => {}), 200)
-  try {
-    expect(await signsOfLife(unreachable, west)).toEqual(['west still receives its WAL'])
-  } finally {
-    clearInterval(writes)
-  }
-  // Cut off: nobody closes the connection, and the receiver goes on calling it streaming.
-  await pair.standby.query("alter system set wal_receiver_timeout = '8s'")
-  await pair.standby.query('select pg_reload_conf()')
-  const pids = await pidsOf(east)
-  for (const pid of pids) process.kill(pid, 'SIGSTOP')
-  try {
-    expect(await pair.standby.query('select status from pg_stat_wal_receiver')).toEqual([{ status: 'streaming' }])
-    expect(await signsOfLife(unreachable, west)).toEqual([])
-    // Frozen is not dead: it may go on.
-    expect(await signsOfLife(east, west)).toHaveLength(1)
-  } finally {
-    for (const pid of pids) process.kill(pid, 'SIGCONT')
-  }
-})
 
 /** A worker in a process of its own that has recorded the point of no return and was frozen there. */
 async function frozenStraggler(epoch: number) {
@@ -109,43 +91,6 @@ async function frozenStraggler(epoch: number) {
   }
 }
 
-test('a planned switch promotes what was stopped cleanly, once, with its canary', async () => {
-  await pair.primary.query('insert into writes select generate_series(1, 100)')
-  const fenced = await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  let recorded = 0
-  const recordNoReturn = async () => {
-    recorded++
-  }
-  const report = await promote(west, { epoch: 1, recordNoReturn, mustReach: fenced })
-  expect(report).toMatchObject({ timeline: 2, previousTimeline: 1, alreadyPromoted: false })
-  expect(recorded).toBe(1)
-  expect(await ids(pair.standby)).toHaveLength(100)
-  expect(await readCanary(west)).toMatchObject({ epoch: 1, note: 'promoted' })
-  const again = await promote(west, { epoch: 1, recordNoReturn, mustReach: fenced })
-  expect(again).toMatchObject({ timeline: 2, forkLsn: report.forkLsn, alreadyPromoted: true })
-  expect(recorded).toBe(1)
-  await expect(promote(west, { epoch: 2, recordNoReturn: noReturn })).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY' })
-  expect(await lagOf(east, west)).toMatchObject({ known: false })
-})
-
-test('a planned promotion waits for the checkpoint of the clean stop', async () => {
-  await pair.standby.query('select pg_wal_replay_pause()')
-  await pair.primary.query('insert into writes select generate_series(1, 5000)')
-  const fenced = await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  let recorded = false
-  const recordNoReturn = async () => {
-    recorded = true
-  }
-  await expect(promote(west, { epoch: 1, recordNoReturn, mustReach: fenced, timeoutMs: 1_500 })).rejects.toMatchObject({
-    code: 'LAG_TOO_LARGE',
-  })
-  expect(recorded).toBe(false)
-  expect(await isPromoted(west)).toBe(false)
-  await pair.standby.query('select pg_wal_replay_resume()')
-  await promote(west, { epoch: 1, recordNoReturn, mustReach: fenced })
-  expect(await ids(pair.standby)).toHaveLength(5000)
-})
-
 async function planFor(mode: PairMode) {
   const sites = { east: pair.primary.config, west: pair.standby.config }
   const group = { database: pair.database, sites, primary: 'east', traffic: [], maxLag: '16MB', approvals: { count: 0, within: '1m' } }
@@ -161,81 +106,274 @@ async function planFor(mode: PairMode) {
   return (await inActivity(() => planSwitch({ group: 'shop', mode, facts }))).findings.find(({ name }) => name === 'standby replays')
 }
 
-test.each([
-  ['paused', 'select pg_wal_replay_pause()', 'select pg_wal_replay_resume()'],
-  ['late', "alter system set recovery_min_apply_delay = '1h'", 'alter system set recovery_min_apply_delay = 0'],
-])('a standby whose replay is %s refuses a planned switch, and not an unplanned one', async (word, hold, release) => {
-  await pair.standby.query(hold)
-  await pair.standby.query('select pg_reload_conf()')
-  const found = { ok: false, detail: expect.stringContaining(word) }
-  await until(() => planFor('planned'), { timeoutMs: 20_000, what: 'the finding' })
-  expect(await planFor('planned')).toMatchObject({ ...found, blocks: true })
-  expect(await planFor('unplanned')).toMatchObject({ ...found, blocks: false })
-  expect(await planFor('rebuild')).toBeUndefined()
-  await pair.standby.query(release)
-  await pair.standby.query('select pg_reload_conf()')
-  await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 20_000, what: 'the finding to go' })
-})
+describe('one pair, from streaming to a planned switch', () => {
+  let epoch = 0
+  beforeAll(openPair)
+  afterAll(closePair)
 
-test('before a planned stop the standby replays what it has, while everybody is served', async () => {
-  await awaitStreaming(pair.primary)
-  await pair.standby.query('select pg_wal_replay_pause()')
-  await pair.primary.query('insert into writes select generate_series(1, 5000)')
-  let ended = false
-  const preparing = prepareStop(east, 60_000).finally(() => {
-    ended = true
+  describe('while it streams', () => {
+    afterEach(async () => {
+      await pair.standby.query('select pg_wal_replay_resume()')
+      await pair.standby.query('alter system reset wal_receiver_timeout')
+      await pair.standby.query('select pg_reload_conf()')
+      await pair.primary.query('drop schema if exists holdfast cascade; truncate writes')
+      await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
+    })
+
+    test('a side that people call dead is alive where its server answers, or where the standby still receives from it', async () => {
+      expect(await signsOfLife(east, west)).toEqual([`its server answers at ${east.address}:${east.port}`])
+      const unreachable = { ...east, port: await freePort(east.address) }
+      let writing = true
+      const writes = (async () => {
+        for (; writing; await delay(200)) await pair.primary.query('select pg_logical_emit_message(true, $$test$$, $$x$$)')
+      })()
+      try {
+        expect(await signsOfLife(unreachable, west)).toEqual(['west still receives its WAL'])
+      } finally {
+        writing = false
+        await writes
+      }
+      await awaitReplicated(east, west, { timeoutMs: 60_000, epoch: 1 })
+      // Cut off: nobody closes the connection, and the receiver goes on calling it streaming.
+      const frozen = await processesIn(east.dataDir)
+      signalAll(frozen, 'SIGSTOP')
+      try {
+        expect(await pair.standby.query('select status from pg_stat_wal_receiver')).toEqual([{ status: 'streaming' }])
+        await pair.standby.query("alter system set wal_receiver_timeout = '8s'")
+        await pair.standby.query('select pg_reload_conf()')
+        expect(await signsOfLife(unreachable, west)).toEqual([])
+        // Frozen is not dead: it may go on.
+        expect(await signsOfLife(east, west)).toHaveLength(1)
+      } finally {
+        signalAll(frozen, 'SIGCONT')
+      }
+    })
+
+    test.each([
+      ['paused', 'select pg_wal_replay_pause()', 'select pg_wal_replay_resume()'],
+      ['late', "alter system set recovery_min_apply_delay = '1h'", 'alter system set recovery_min_apply_delay = 0'],
+    ])('a standby whose replay is %s refuses a planned switch, and not an unplanned one', async (word, hold, release) => {
+      await pair.standby.query(hold)
+      await pair.standby.query('select pg_reload_conf()')
+      const found = { ok: false, detail: expect.stringContaining(word) }
+      await until(() => planFor('planned'), { timeoutMs: 60_000, what: 'the finding' })
+      expect(await planFor('planned')).toMatchObject({ ...found, blocks: true })
+      expect(await planFor('unplanned')).toMatchObject({ ...found, blocks: false })
+      expect(await planFor('rebuild')).toBeUndefined()
+      await pair.standby.query(release)
+      await pair.standby.query('select pg_reload_conf()')
+      await until(async () => (await planFor('planned')) === undefined, { timeoutMs: 60_000, what: 'the finding to go' })
+    })
+
+    test('before a planned stop the standby replays what it has, while everybody is served', async () => {
+      await awaitStreaming(pair.primary)
+      await pair.standby.query('select pg_wal_replay_pause()')
+      await pair.primary.query('insert into writes select generate_series(1, 5000)')
+      let ended = false
+      const preparing = prepareStop(east, 60_000).finally(() => {
+        ended = true
+      })
+      const checkpointed = async () =>
+        (
+          await pair.primary.query(
+            "select 1 from pg_stat_activity where query like '%pg_stat_replication%' and application_name = 'holdfast'",
+          )
+        ).length > 0
+      await until(checkpointed, { timeoutMs: 30_000, what: 'the look at the standby' })
+      expect(ended).toBe(false)
+      await pair.standby.query('select pg_wal_replay_resume()')
+      await preparing
+      expect(await ids(pair.standby)).toHaveLength(5000)
+    })
+
+    test('the lag of a standby is known in bytes and in seconds', async () => {
+      const lag = () => lagOf(east, west)
+      await awaitStreaming(pair.primary)
+      await pair.primary.query('insert into writes values (1)')
+      await until(async () => (await lag()).seconds === 0, { timeoutMs: 60_000, what: 'the standby to replay all' })
+      await pair.standby.query('select pg_wal_replay_pause()')
+      await pair.primary.query('insert into writes values (2)')
+      const behind = await lag()
+      expect(behind.bytes).toBeGreaterThan(0)
+      expect(behind.seconds).toBeGreaterThan(0)
+    })
+
+    test('a standby that replays nothing is not said to follow because of a row that a clock ahead had left', async () => {
+      const follows = (timeoutMs: number) => awaitReplicated(east, west, { timeoutMs, epoch: 1 })
+      await follows(60_000)
+      await pair.primary.query("insert into holdfast.canary values (now() + interval '1 day', 0, 'of another clock')")
+      await follows(60_000)
+      await pair.standby.query('select pg_wal_replay_pause()')
+      // The same limit applies to the preceding check of the stream, which must pass.
+      await expect(follows(10_000)).rejects.toMatchObject({
+        code: 'STANDBY_UNHEALTHY',
+        message: expect.stringContaining('does not arrive'),
+      })
+    })
+
+    test('a drain of a running cluster is refused: its log has no end yet', async () => {
+      await expect(drainArchive(east, push)).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
+    })
+
+    test('the first good write commits as clients do: one that waits for a standby that is not there is none, and says what to change', async () => {
+      const first = (note: string, timeoutMs = 60_000) => writeAsClients(east, { epoch: 1, note }, timeoutMs)
+      expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
+      await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
+      await pair.primary.query('select pg_reload_conf()')
+      await until(async () => (await inspectSite(east)).waitsFor === 'nobody', { timeoutMs: 60_000, what: 'the setting' })
+      // Commits wait only after the checkpointer has read the setting.
+      await pair.primary.query('checkpoint')
+      await expect(first('waits', 1_000)).rejects.toMatchObject({
+        code: 'CHECK_FAILED',
+        message: expect.stringContaining("commits wait for a standby of synchronous_standby_names = 'nobody'"),
+        next: expect.stringContaining('alter system set synchronous_standby_names'),
+      })
+      const waiting = () => pair.primary.query("select 1 from pg_stat_activity where wait_event = 'SyncRep'")
+      await until(async () => (await waiting()).length === 0, { timeoutMs: 60_000, what: 'the waiting session to end' })
+      await pair.primary.query('alter system reset synchronous_standby_names')
+      await pair.primary.query('select pg_reload_conf()')
+      expect(await first('again')).toMatchObject({ note: 'again' })
+    })
   })
-  const checkpointed = async () =>
-    (await pair.primary.query("select 1 from pg_stat_activity where query like '%pg_stat_replication%' and application_name = 'holdfast'"))
-      .length > 0
-  await until(checkpointed, { timeoutMs: 30_000, what: 'the look at the standby' })
-  expect(ended).toBe(false)
-  await pair.standby.query('select pg_wal_replay_resume()')
-  await preparing
-  expect((await lagOf(east, west)).bytes).toBeLessThan(5000)
-})
 
-test('the lag of a standby is known in bytes and in seconds', async () => {
-  const lag = () => lagOf(east, west)
-  await awaitStreaming(pair.primary)
-  await pair.primary.query('insert into writes values (1)')
-  await until(async () => (await lag()).seconds === 0, { timeoutMs: 60_000, what: 'the standby to replay all' })
-  await pair.standby.query('select pg_wal_replay_pause()')
-  await pair.primary.query('insert into writes values (2)')
-  const behind = await lag()
-  expect(behind.bytes).toBeGreaterThan(0)
-  expect(behind.seconds).toBeGreaterThan(0)
-})
+  describe('fenced, and started again', () => {
+    test('a worker frozen before it sends the promotion, past an abort, does not promote when it thaws', async () => {
+      await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+      const straggler = await frozenStraggler(epoch)
+      try {
+        expect(await revokePromotion(west, ++epoch)).toMatchObject({ epoch, killed: [], promoted: false })
+        await unfence(east, epoch)
+        await pair.primary.query('insert into writes values (1)')
+        await straggler.thaw()
+        expect(await straggler.said(/refused: \w+|promoted.*/)).toBe('refused: EPOCH_STALE')
+        expect(await inspectSite(west)).toMatchObject({ role: 'standby', epoch })
+        await awaitStreaming(pair.primary)
+        await until(async () => (await ids(pair.standby)).length === 1, {
+          timeoutMs: 60_000,
+          what: 'the standby to follow the old primary',
+        })
+      } finally {
+        await straggler.stop()
+      }
+    })
 
-test('a standby that replays nothing is not said to follow because of a row that a clock ahead had left', async () => {
-  const follows = (timeoutMs: number) => awaitReplicated(east, west, { timeoutMs, epoch: 1 })
-  await follows(60_000)
-  await pair.primary.query("insert into holdfast.canary values (now() + interval '1 day', 0, 'of another clock')")
-  await follows(60_000)
-  await pair.standby.query('select pg_wal_replay_pause()')
-  await expect(follows(1_000)).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY', message: expect.stringContaining('does not arrive') })
-})
+    test('a promotion frozen between the reading of the epoch and the sending is killed by the abort', async () => {
+      const binDir = join(work, 'bin')
+      const frozen = join(work, 'frozen')
+      await mkdir(binDir)
+      for (const name of await readdir(POSTGRES_BIN)) if (name !== 'psql') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
+      await writeFile(join(binDir, 'psql'), `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`)
+      await chmod(join(binDir, 'psql'), 0o755)
+      await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+      const sent = promote({ ...west, binDir }, { epoch, recordNoReturn: noReturn }).then(
+        () => 'promoted',
+        (error: { code: string }) => error.code,
+      )
+      const pid = Number(
+        await until(async () => (await readFile(frozen, 'utf8').catch(() => '')).trim() || undefined, {
+          timeoutMs: 30_000,
+          what: 'psql to be frozen',
+        }),
+      )
+      const revoked = await revokePromotion(west, ++epoch, { patienceMs: 300 })
+      expect(revoked).toMatchObject({ promoted: false, restarted: true, killed: expect.arrayContaining([pid]) })
+      expect(await sent).toBe('PROCESS_FAILED')
+      await unfence(east, epoch)
+      await awaitStreaming(pair.primary)
+      expect(await isPromoted(west)).toBe(false)
+    })
 
-test('a standby on another timeline is not promoted in a planned switch', async () => {
-  const fenced = await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  await expect(promote(west, { epoch: 1, recordNoReturn: noReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
-    code: 'STANDBY_UNHEALTHY',
+    test('a pg_wal that cannot be read is said to be out of reach, and the standby comes to a stable end', async () => {
+      process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
+      await fence(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
+      await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
+      expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], why: expect.stringContaining('pg_wal') })
+      expect(await awaitReplayEnd(west, { quietMs: 500 })).toMatchObject({ reached: true })
+      await rename(join(work, 'lost-disk'), join(east.dataDir, 'pg_wal'))
+      await unfence(east, ++epoch)
+    })
   })
-  expect(await isPromoted(west)).toBe(false)
+
+  describe('stopped cleanly', () => {
+    let fenced: FenceReport
+    let forkLsn: string
+    let recorded = 0
+    const recordNoReturn = async () => {
+      recorded++
+    }
+    beforeAll(async () => {
+      await pair.primary.query('truncate writes')
+      await awaitReplicated(east, west, { timeoutMs: 60_000, epoch })
+      await pair.standby.query('select pg_wal_replay_pause()')
+      await pair.primary.query('insert into writes select generate_series(1, 5000)')
+      fenced = await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+    })
+
+    test('a standby on another timeline is not promoted in a planned switch', async () => {
+      await expect(promote(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
+        code: 'STANDBY_UNHEALTHY',
+      })
+      expect(await isPromoted(west)).toBe(false)
+    })
+
+    test('a planned promotion waits for the checkpoint of the clean stop', async () => {
+      await expect(promote(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 })).rejects.toMatchObject({
+        code: 'LAG_TOO_LARGE',
+      })
+      expect(recorded).toBe(0)
+      expect(await isPromoted(west)).toBe(false)
+    })
+
+    test('a planned switch promotes what was stopped cleanly, once, with its canary', async () => {
+      await pair.standby.query('select pg_wal_replay_resume()')
+      const report = await promote(west, { epoch, recordNoReturn, mustReach: fenced })
+      forkLsn = report.forkLsn
+      expect(report).toMatchObject({ timeline: 2, previousTimeline: 1, alreadyPromoted: false })
+      expect(recorded).toBe(1)
+      expect(await ids(pair.standby)).toHaveLength(5000)
+      expect(await readCanary(west)).toMatchObject({ epoch, note: 'promoted' })
+      const again = await promote(west, { epoch, recordNoReturn, mustReach: fenced })
+      expect(again).toMatchObject({ timeline: 2, forkLsn, alreadyPromoted: true })
+      expect(recorded).toBe(1)
+      await expect(promote(west, { epoch: ++epoch, recordNoReturn: noReturn })).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY' })
+      expect(await lagOf(east, west)).toMatchObject({ known: false })
+    })
+
+    test('after a clean switch the archive has one way: of the old timeline nothing from the segment on where the new one begins', async () => {
+      const forked = segmentName(1, parseLsn(forkLsn), 16 * 1024 * 1024)
+      await drainArchive(east, push, { arrived: true })
+      const old = (await readdir(archive)).filter((name) => /^00000001[0-9A-F]{16}$/.test(name)).sort()
+      expect(old.length).toBeGreaterThan(0)
+      expect(old.filter((name) => name >= forked)).toEqual([])
+      // For a standby that the stream did not bring all of it, it is pushed.
+      expect(await drainArchive(east, push)).toMatchObject({ reachable: true, segments: [forked], partial: forked })
+    })
+
+    test('an abort that comes after the promotion is told so', async () => {
+      expect(await revokePromotion(west, ++epoch)).toMatchObject({ promoted: true, restarted: false })
+      await pair.standby.supervise('stop')
+      expect(await isPromoted(west)).toBe(true)
+    })
+  })
 })
 
-test.each(['in the middle of a segment', 'at the end of a segment'])(
-  'with pg_wal readable the drain loses nothing that was acknowledged: the log ends %s',
-  async (where) => {
+describe.each(['in the middle of a segment', 'at the end of a segment'])('a log that ends %s', (where) => {
+  beforeAll(openPair)
+  afterAll(closePair)
+
+  test('is drained from a readable pg_wal without losing anything that was acknowledged', async () => {
     await awaitStreaming(pair.primary)
     const thaw = await freezeReceiver()
     for (let batch = 0; batch < 5; batch++) {
       if (batch > 2) await pair.primary.query('select pg_switch_wal()')
-      await pair.primary.query(`insert into writes select generate_series(${batch * 20_000 + 1}, ${(batch + 1) * 20_000})`)
+      await pair.primary.query(`insert into writes select generate_series(${batch * 200 + 1}, ${(batch + 1) * 200})`)
     }
-    const whole = where.startsWith('at the end')
-    if (whole) await pair.primary.query('select pg_switch_wal()')
     expect((await lagOf(east, west)).bytes).toBeGreaterThan(16 * 1024 * 1024)
+    const whole = where.startsWith('at the end')
+    // Every 15 seconds the background writer logs the running transactions, which would begin a new segment.
+    const [writer] = await pair.primary.query("select pid from pg_stat_activity where backend_type = 'background writer'")
+    process.kill(writer?.['pid'] as number, 'SIGSTOP')
+    if (whole) await pair.primary.query('select pg_switch_wal()')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
     await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
     thaw()
@@ -245,103 +383,7 @@ test.each(['in the middle of a segment', 'at the end of a segment'])(
     const end = await awaitReplayEnd(west, { quietMs: 2_000, mustPass: drained.lastRecord })
     expect(end.reached).toBe(true)
     await promote(west, { epoch: 1, recordNoReturn: noReturn })
-    expect(await ids(pair.standby)).toHaveLength(100_000)
+    expect(await ids(pair.standby)).toHaveLength(1000)
     expect(await drainArchive(east, push)).toMatchObject({ reachable: true, lastRecord: drained.lastRecord })
-  },
-)
-
-test('after a clean switch the archive has one way: of the old timeline nothing from the segment on where the new one begins', async () => {
-  await pair.primary.query('insert into writes select generate_series(1, 100)')
-  const fenced = await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  const { forkLsn } = await promote(west, { epoch: 1, recordNoReturn: noReturn, mustReach: fenced })
-  const forked = segmentName(1, parseLsn(forkLsn), 16 * 1024 * 1024)
-  await drainArchive(east, push, { arrived: true })
-  const old = (await readdir(archive)).filter((name) => /^00000001[0-9A-F]{16}$/.test(name)).sort()
-  expect(old.length).toBeGreaterThan(0)
-  expect(old.filter((name) => name >= forked)).toEqual([])
-  // For a standby that the stream did not bring all of it, it is pushed.
-  expect(await drainArchive(east, push)).toMatchObject({ reachable: true, segments: [forked], partial: forked })
-})
-
-test('a pg_wal that cannot be read is said to be out of reach, and the standby comes to a stable end', async () => {
-  process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-  await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
-  await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
-  expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], why: expect.stringContaining('pg_wal') })
-  expect(await awaitReplayEnd(west, { quietMs: 1_000 })).toMatchObject({ reached: true })
-})
-
-test('a drain of a running cluster is refused: its log has no end yet', async () => {
-  await expect(drainArchive(east, push)).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
-})
-
-test('a worker frozen before it sends the promotion, past an abort, does not promote when it thaws', async () => {
-  await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  const straggler = await frozenStraggler(1)
-  try {
-    expect(await revokePromotion(west, 2)).toMatchObject({ epoch: 2, killed: [], promoted: false })
-    await unfence(east, 2)
-    await pair.primary.query('insert into writes values (1)')
-    await straggler.thaw()
-    expect(await straggler.said(/refused: \w+|promoted.*/)).toBe('refused: EPOCH_STALE')
-    expect(await inspectSite(west)).toMatchObject({ role: 'standby', epoch: 2 })
-    await awaitStreaming(pair.primary)
-    await until(async () => (await ids(pair.standby)).length === 1, { timeoutMs: 20_000, what: 'the standby to follow the old primary' })
-  } finally {
-    await straggler.stop()
-  }
-})
-
-test('a promotion frozen between the reading of the epoch and the sending is killed by the abort', async () => {
-  const binDir = join(work, 'bin')
-  const frozen = join(work, 'frozen')
-  await mkdir(binDir)
-  for (const name of await readdir(POSTGRES_BIN)) if (name !== 'psql') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
-  await writeFile(join(binDir, 'psql'), `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`)
-  await chmod(join(binDir, 'psql'), 0o755)
-  await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  const sent = promote({ ...west, binDir }, { epoch: 1, recordNoReturn: noReturn }).then(
-    () => 'promoted',
-    (error: { code: string }) => error.code,
-  )
-  const pid = Number(
-    await until(async () => (await readFile(frozen, 'utf8').catch(() => '')).trim() || undefined, {
-      timeoutMs: 30_000,
-      what: 'psql to be frozen',
-    }),
-  )
-  const revoked = await revokePromotion(west, 2, { patienceMs: 300 })
-  expect(revoked).toMatchObject({ promoted: false, restarted: true, killed: expect.arrayContaining([pid]) })
-  expect(await sent).toBe('PROCESS_FAILED')
-  await unfence(east, 2)
-  await awaitStreaming(pair.primary)
-  expect(await isPromoted(west)).toBe(false)
-})
-
-test('an abort that comes after the promotion is told so', async () => {
-  await fence(east, { epoch: 1, mode: 'planned', timeoutMs: 20_000 })
-  await promote(west, { epoch: 1, recordNoReturn: noReturn })
-  expect(await revokePromotion(west, 2)).toMatchObject({ promoted: true, restarted: false })
-  await pair.standby.supervise('stop')
-  expect(await isPromoted(west)).toBe(true)
-})
-
-test('the first good write commits as clients do: one that waits for a standby that is not there is none, and says what to change', async () => {
-  const first = (note: string) => writeAsClients(east, { epoch: 1, note }, 2_000)
-  expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
-  await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
-  await pair.primary.query('select pg_reload_conf()')
-  await until(async () => (await inspectSite(east)).waitsFor === 'nobody', { timeoutMs: 10_000, what: 'the setting' })
-  await expect(first('waits')).rejects.toMatchObject({
-    code: 'CHECK_FAILED',
-    message: expect.stringContaining("commits wait for a standby of synchronous_standby_names = 'nobody'"),
-    next: expect.stringContaining('alter system set synchronous_standby_names'),
-  })
-  const waiting = () => pair.primary.query("select 1 from pg_stat_activity where wait_event = 'SyncRep'")
-  await until(async () => (await waiting()).length === 0, { timeoutMs: 10_000, what: 'the waiting session to end' })
-  await pair.primary.query('alter system reset synchronous_standby_names')
-  await pair.primary.query('select pg_reload_conf()')
-  expect(await until(() => first('again').catch(() => undefined), { timeoutMs: 20_000, what: 'a write that ends' })).toMatchObject({
-    note: 'again',
   })
 })

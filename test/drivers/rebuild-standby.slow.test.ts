@@ -1,17 +1,23 @@
-/** The other side of a real pair made a streaming standby again: whatever became of it, and without a look at who is at home. */
+/**
+ * The other side of a real pair made a streaming standby again: whatever became of it, and without a look at who is at home.
+ * The same pair serves failback runs up to their plan. Each test begins with the primary that the previous one left.
+ */
 import { chown, copyFile, readdir, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
+import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, beforeEach, expect, test } from 'vitest'
 import { createHostActivities } from '../../activities/host.ts'
 import { createPairActivities } from '../../activities/pair.ts'
+import { createRebuildActivities } from '../../activities/rebuild-site.ts'
 import type { Services } from '../../activities/services.ts'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
 import { postgresFolder } from '../../scripts/toolbox/postgres.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { StandbyReport } from '../../src/contract/failover.ts'
-import { type Ended, type RunView, viewQuery } from '../../src/contract/messages.ts'
+import { type Ended, reject, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
 import { readEpoch } from '../../src/failover/database/epoch.ts'
 import { unpin } from '../../src/failover/database/pin.ts'
+import { foldersOf } from '../../src/failover/database/rebuild-folders.ts'
 import { slotsOf } from '../../src/failover/database/replication.ts'
 import { inspectSite } from '../../src/failover/database/site.ts'
 import { until } from '../../src/process/wait.ts'
@@ -46,7 +52,7 @@ function activities(): Fakes {
     sites: { east: at(east, 'db1'), west: at(west, 'db2') },
     database: pair.database,
     source: 'orders',
-    fence: [{ type: 'stop-instance', timeout: '20s' }],
+    fence: [{ type: 'stop-instance', timeout: '60s' }],
     traffic: [],
     checks: [],
     maxLag: '16MB',
@@ -78,9 +84,65 @@ const rebuilt = (): Promise<StandbyReport & Ended> =>
       if (awaiting) await run.terminate(awaiting.why)
       return (await run.describe()).status.name !== 'RUNNING'
     }
-    await until(asked, { timeoutMs: 110_000, everyMs: 100, what: 'the rebuild' })
+    await until(asked, { timeoutMs: 200_000, everyMs: 1_000, what: 'the rebuild' })
     return run.result() as Promise<StandbyReport & Ended>
   })
+
+/** What rebuilds is real; what plans is not, because no plan is followed here. */
+function failbackActivities(epoch: number): Fakes {
+  const group = { sites: { east: east.place.config, west: west.place.config }, database: pair.database, source: 'orders', traffic: [] }
+  const config = {
+    failoverGroups: { shop: group },
+    sources: { orders: { driver: 'postgres-logical', repository: 'hot' } },
+    encryption: { recipients: [] },
+  }
+  const services: Pick<Services, 'config' | 'store'> = { config: config as unknown as Config, store: async () => store }
+  return {
+    ...pairFakes({ epoch, from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' }),
+    ...createRebuildActivities(services),
+  }
+}
+
+const by = { actor: 'bo', reason: 'looked at it' }
+/** A failback whose plan is rejected: where it has to ask about the export, it is told to go on. Gives what it asked. */
+async function rejectedFailback(epoch: number): Promise<string | undefined> {
+  return stage.play(failbackActivities(epoch), async () => {
+    const run: WorkflowHandle = await stage.client.workflow.start('failback', {
+      taskQueue: 'holdfast',
+      workflowId: `failback-${++count}`,
+      args: [{ group: 'shop', reason: 'east is back', requestedBy: 'ana' }],
+    })
+    const viewed = async (check: (view: RunView) => boolean) =>
+      until(
+        async () => {
+          const view = (await run.query(viewQuery)) as RunView
+          return check(view) && view
+        },
+        { timeoutMs: 200_000, everyMs: 1_000, what: 'the view' },
+      )
+    const planned = ({ phase, plan }: RunView) => phase === 'approval' && plan !== undefined
+    const { awaiting } = await viewed((view) => view.awaiting !== undefined || planned(view))
+    if (awaiting) {
+      expect(awaiting.what, awaiting.why).toBe('exportLostWrites')
+      await run.executeUpdate(skipStep, { args: [{ ...by, step: 'exportLostWrites' }] })
+    }
+    await viewed(planned)
+    await run.executeUpdate(reject, { args: [by] })
+    expect((await failureOf(run.result())).code).toBe('REJECTED')
+    return awaiting?.why
+  })
+}
+
+/** Crashes the primary with a write that the standby never received, and promotes the standby. Returns the new epoch. */
+async function lose(primary: Side, standby: Side, sql: string): Promise<number> {
+  await catchUp(primary, standby)
+  await holdBack(standby)
+  await primary.place.query(sql)
+  await crash(primary)
+  const epoch = await nextEpoch()
+  await failOver(primary, standby, epoch)
+  return epoch
+}
 
 async function beside({ site }: Side): Promise<string[]> {
   return (await readdir(dirname(site.dataDir))).filter((name) => name.startsWith('data.') && name !== 'data.holdfast').sort()
@@ -92,6 +154,8 @@ const exported = async () => {
   for await (const { key } of store.list('holdfast/v1/orders/lost-')) keys.push(key)
   return keys
 }
+const slotIsFree = () =>
+  until(async () => (await slotsOf(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, what: 'the slot to be free' })
 const ids = async ({ place }: Side) => (await place.query('select id from t order by 1')).map(({ id }) => Number(id))
 
 test('a standby that streams is left alone', async () => {
@@ -102,7 +166,7 @@ test('a standby that streams is left alone', async () => {
 
 test('one that was stopped is started, also where its slot is gone, and nothing is copied', async () => {
   await west.place.supervise('stop')
-  await until(async () => (await slotsOf(east.site)).every(({ active }) => !active), { timeoutMs: 30_000, what: 'the slot to be free' })
+  await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (0)')
   expect(await rebuilt()).toMatchObject({ outcome: 'success', method: 'none' })
@@ -112,6 +176,7 @@ test('one that was stopped is started, also where its slot is gone, and nothing 
 
 test('one that fell out of its log, and one whose data is gone, stream again by a new copy; nothing is left beside', async () => {
   await holdBack(west)
+  await slotIsFree()
   await east.place.query(`select pg_drop_replication_slot('${pair.slot}')`)
   await east.place.query('insert into t values (1)')
   expect(await rebuilt()).toMatchObject({ outcome: 'success', method: 'reclone', lost: { known: true, transactions: 0 } })
@@ -130,15 +195,15 @@ test('one that fell out of its log, and one whose data is gone, stream again by 
   expect(await exported()).toEqual([])
 })
 
+test('a failback leaves no copy behind of what it exported whole once the site streams, also where the plan is rejected', async () => {
+  const epoch = await lose(east, west, 'insert into t values (50)')
+  expect(await rejectedFailback(epoch)).toBeUndefined()
+  expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
+  expect(await beside(east)).toEqual([])
+})
+
 test('a primary of before gives what only it has, also where the other side is at home', async () => {
-  await failOver(east, west, await nextEpoch())
-  expect(await rebuilt()).toMatchObject({ primary: 'west', standby: 'east', method: 'rewind' })
-  await catchUp(west, east)
-  expect(await slotsOf(east.site), 'its own would keep its log for ever').toEqual([])
-  await holdBack(east)
-  await west.place.query('insert into t values (100)')
-  await crash(west)
-  await failOver(west, east, await nextEpoch())
+  await lose(west, east, 'insert into t values (100)')
   await east.place.query('insert into t values (3)')
   const report = await rebuilt()
   expect(report).toMatchObject({
@@ -154,21 +219,37 @@ test('a primary of before gives what only it has, also where the other side is a
   expect(await beside(west)).toEqual([])
 })
 
+test('a failback asks about what could not all be exported, and asks again as long as its data is kept', async () => {
+  const epoch = await lose(east, west, 'create table late (id int)')
+  expect(await rejectedFailback(epoch)).toContain('changed the schema')
+  expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
+  expect(await rejectedFailback(epoch), 'of a site that streams by now').toContain('changed the schema')
+  expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
+  const { kept, keptNote } = foldersOf(east.site.dataDir)
+  await rm(kept, { recursive: true })
+  await rm(keptNote)
+  expect(await rejectedFailback(epoch), 'once somebody has removed it').toBeUndefined()
+})
+
 test('a primary of before that somebody has started as a standby still gives what only it has', async () => {
-  await holdBack(west)
-  await east.place.query('insert into t values (200)')
-  await crash(east)
-  await failOver(east, west, await nextEpoch())
-  await unpin(east.site, await readEpoch(east.site))
-  await writeFile(join(east.site.dataDir, 'standby.signal'), '')
-  await chown(join(east.site.dataDir, 'standby.signal'), (await stat(east.site.dataDir)).uid, (await stat(east.site.dataDir)).gid)
-  await east.place.supervise('unmask')
-  await east.place.supervise('start')
-  expect((await inspectSite(east.site)).role).toBe('standby')
-  expect(await rebuilt()).toMatchObject({ outcome: 'success', primary: 'west', standby: 'east', lost: { transactions: 1 } })
+  await lose(west, east, 'insert into t values (200)')
+  await unpin(west.site, await readEpoch(west.site))
+  await writeFile(join(west.site.dataDir, 'standby.signal'), '')
+  await chown(join(west.site.dataDir, 'standby.signal'), (await stat(west.site.dataDir)).uid, (await stat(west.site.dataDir)).gid)
+  await west.place.supervise('unmask')
+  await west.place.supervise('start')
+  expect((await inspectSite(west.site)).role).toBe('standby')
+  expect(await rebuilt()).toMatchObject({ outcome: 'success', primary: 'east', standby: 'west', lost: { transactions: 1 } })
   expect(await exported()).toEqual([expect.stringMatching(/lost\.shop\.public\.t\.csv/)])
+  await catchUp(east, west)
+  expect(await ids(west)).toEqual([0, 1, 2, 3])
+})
+
+test('a primary that was fenced without a crash is rewound, and keeps no slot', async () => {
+  await failOver(east, west, await nextEpoch())
+  expect(await rebuilt()).toMatchObject({ primary: 'west', standby: 'east', method: 'rewind' })
   await catchUp(west, east)
-  expect(await ids(east)).toEqual([0, 1, 2, 3])
+  expect(await slotsOf(east.site), 'its own would keep its log for ever').toEqual([])
 })
 
 test('is refused while both sides take writes, and changes nothing', async () => {

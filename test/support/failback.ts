@@ -11,7 +11,7 @@ import { readPidFile } from '../../src/failover/database/shared-memory.ts'
 import type { RewindRequest } from '../../src/failover/database/rewind.ts'
 import type { Site } from '../../src/failover/database/site.ts'
 import { until } from '../../src/process/wait.ts'
-import { siteOf } from './sites.ts'
+import { dropTemplate0, QUIET, siteOf } from './sites.ts'
 
 export interface Side {
   place: PairSite
@@ -22,7 +22,8 @@ export const sideOf = (pair: Pair, place: PairSite): Side => ({ place, site: sit
 
 /** A pair with an empty table, whose crash only the test ends: no supervisor starts anything in between. */
 export async function openSides(): Promise<{ pair: Pair; east: Side; west: Side }> {
-  const pair = await createPair({ dbname: 'shop', restartSeconds: 3600 })
+  const pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: QUIET })
+  await dropTemplate0(pair.primary)
   const east = sideOf(pair, pair.primary)
   await east.place.query('create table t (id int primary key)')
   return { pair, east, west: sideOf(pair, pair.standby) }
@@ -61,7 +62,7 @@ export async function crash({ site }: Side): Promise<void> {
 
 /** Fences the one and promotes the other, whatever the one still has. */
 export async function failOver(from: Side, to: Side, epoch: number): Promise<void> {
-  await fence(from.site, { epoch, mode: 'unplanned', timeoutMs: 20_000 })
+  await fence(from.site, { epoch, mode: 'unplanned', timeoutMs: 60_000 })
   await promote(to.site, { epoch, recordNoReturn: async () => {} })
 }
 

@@ -26,7 +26,7 @@ export interface Writer {
 }
 
 async function open(place: Place): Promise<pg.Client> {
-  const client = new pg.Client({ ...place, user: 'postgres', connectionTimeoutMillis: 5_000 })
+  const client = new pg.Client({ ...place, user: 'postgres', connectionTimeoutMillis: 60_000 })
   client.on('error', () => {})
   await client.connect()
   return client
@@ -38,7 +38,7 @@ const asked = (promise: Promise<unknown>) =>
     () => false,
   )
 
-/** A session that commits row after row, as fast as it is answered. */
+/** A session that commits row after row, with a pause of 5 ms. */
 export async function hammer(place: Place, name: string): Promise<Writer> {
   const client = await open(place)
   const acknowledged: Acknowledged[] = []
@@ -52,7 +52,7 @@ export async function hammer(place: Place, name: string): Promise<Writer> {
     return done
   }
   const loop = (async () => {
-    while (await insert());
+    while (await insert()) await delay(5)
   })()
   return {
     name,

@@ -11,6 +11,15 @@ export const siteOf = (pair: Pair, side: PairSite, change: Partial<Site> = {}): 
   ...change,
 })
 
+/** Settings for a pair that writes WAL only when the test does, and does not fill new segments with zeros. */
+export const QUIET = { autovacuum: 'off', wal_init_zero: 'off' }
+
+/** Removes a quarter of the files that every backup, restore and rewind copies. `create database` uses template1. */
+export async function dropTemplate0(primary: PairSite): Promise<void> {
+  await primary.query('alter database template0 is_template false')
+  await primary.query('drop database template0')
+}
+
 /** A small generator of numbers from 0 to 1 that a seed repeats (mulberry32). */
 export function seeded(seed: number): () => number {
   let state = seed >>> 0
