@@ -10,13 +10,13 @@ export let cluster: Cluster
 
 export function useDatabases(): void {
   beforeAll(async () => {
-    cluster = await createCluster()
+    cluster = await createCluster({ settings: { autovacuum: 'off' } })
     await cluster.query('create role app; create role reader; create role backup login in role pg_read_all_data')
   })
   afterAll(async () => cluster?.destroy())
   beforeEach(async () => {
     for (const name of ['copy', 'live']) await cluster.query(`drop database if exists ${name} with (force)`)
-    await cluster.query('create database copy')
+    await cluster.query('create database copy strategy file_copy')
   })
 }
 
@@ -25,7 +25,7 @@ export const values = async (sql: string) => (await live(sql)).map((row) => Obje
 
 export async function mistake(before: string, after: string): Promise<void> {
   await cluster.query(before, 'copy')
-  await cluster.query('create database live template copy')
+  await cluster.query('create database live template copy strategy file_copy')
   await live(after)
 }
 
