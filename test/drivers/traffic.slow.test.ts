@@ -69,6 +69,7 @@ describe('a move', () => {
   test('is confirmed by the authoritative server and seen by clients', async () => {
     const name = await record(a(['127.0.0.2'], 17))
     const traffic = await trafficFor(name)
+    const before = Date.now()
     const report = await traffic.move(WEST, { signal })
     expect(report).toMatchObject({
       changed: true,
@@ -78,7 +79,8 @@ describe('a move', () => {
       silent: [],
     })
     expect(await currentAddress(name, dns.server)).toBe('127.0.0.3')
-    expect(Math.abs(Date.parse(report.oldAnswersUntil) - Date.now() - 17_000)).toBeLessThan(10_000)
+    expect(Date.parse(report.oldAnswersUntil)).toBeGreaterThanOrEqual(before + 17_000)
+    expect(Date.parse(report.oldAnswersUntil)).toBeLessThanOrEqual(Date.now() + 17_000)
     expect(await traffic.confirm(WEST, { signal })).toEqual({ confirmedBy: [dns.server], silent: [] })
   })
 
@@ -215,7 +217,7 @@ describe('several authoritative servers', () => {
     const behind = await startDns({ zone: ZONE, records: [{ name: `${name}.`, type: 'A', ttl: 30, value: '127.0.0.2' }] })
     try {
       const traffic = await trafficFor(name, { servers: [behind.server] })
-      const error = await failureOf(traffic.move(WEST, { signal, timeoutMs: 3_000 }))
+      const error = await failureOf(traffic.move(WEST, { signal, timeoutMs: 10_000 }))
       expect(error).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: name, details: { confirmedBy: [dns.server] } })
       expect(error.message).toContain(`${behind.server} gives A 127.0.0.2`)
     } finally {

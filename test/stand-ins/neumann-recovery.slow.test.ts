@@ -9,8 +9,10 @@ import { type Neumann, type NeumannNode, type NeumannOptions, startNeumann } fro
 let folder: string
 let archive: string
 const clusters: Neumann[] = []
+/** With the default of one second, a pause of a busy machine makes the leader step down. */
+const PATIENT = { heartbeat_ms: 500, election_ms: 6_000 }
 const start = async (options: NeumannOptions = {}) => {
-  const cluster = await startNeumann(options)
+  const cluster = await startNeumann({ pollMs: 500, ...options, raft: { ...PATIENT, ...options.raft } })
   clusters.push(cluster)
   return cluster
 }
@@ -30,7 +32,7 @@ const first = ({ nodes }: Neumann): NeumannNode => {
   return node
 }
 const becomes = (cluster: Neumann, name: string, holds: (value: number) => boolean, node = first(cluster)) =>
-  until(async () => holds(await cluster.metric(name, node)), { timeoutMs: 30_000, what: name })
+  until(async () => holds(await cluster.metric(name, node)), { timeoutMs: 60_000, everyMs: 200, what: name })
 const archivedThrough = (cluster: Neumann, index: number, node?: NeumannNode) =>
   becomes(cluster, 'neumann_wal_archived_index', (archived) => archived >= index, node)
 const snapshot = async (cluster: Neumann) => {
@@ -101,7 +103,11 @@ describe('recovery to a moment', () => {
     for (const each of cluster.nodes) await each.start()
     await cluster.leader()
     for (const each of cluster.nodes) {
-      await until(async () => (await cluster.get('c', each)) === 'the last one wanted', { timeoutMs: 30_000, what: 'the data' })
+      await until(async () => (await cluster.get('c', each)) === 'the last one wanted', {
+        timeoutMs: 60_000,
+        everyMs: 200,
+        what: 'the data',
+      })
       expect([await cluster.get('a', each), await cluster.get('b', each)]).toEqual(['in the snapshot', 'before'])
       expect((await cluster.admin(['stats'], each)).stdout).toMatch(/^total_entries 3$/m)
     }
@@ -150,7 +156,8 @@ describe('total loss', () => {
     await cluster.leader()
     await becomes(cluster, 'neumann_total_entries', (entries) => entries === 5, cluster.nodes[2])
     const status = await until(() => cluster.admin(['cluster-status']).catch(() => undefined), {
-      timeoutMs: 30_000,
+      timeoutMs: 60_000,
+      everyMs: 200,
       what: 'a healthy cluster',
     })
     expect(status.stdout).toMatch(/^node 3 \S+ healthy index \d+$/m)

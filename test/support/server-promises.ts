@@ -54,19 +54,14 @@ export function serverPromises<S extends Started>({ name, needs, start, write, r
       expect(again).toMatchObject({ dir, port: first.port })
     })
 
-    it('begins with nothing, and leaves no process and no folder', async () => {
+    it('begins with nothing, says why a second one cannot have its port, and leaves no process and no folder', async () => {
       const server = await begin()
-      expect(readdirSync(join(folder, 'tmp'))).toHaveLength(1)
       expect(await read(server)).toBeUndefined()
+      await expect(begin({ port: server.port })).rejects.toThrow(/address already in use/i)
+      expect(readdirSync(join(folder, 'tmp')), 'only the folder of the first server').toHaveLength(1)
       expect(groupAlive(server.pid)).toBe(true)
       await server.stop()
       expect(groupAlive(server.pid)).toBe(false)
-      expect(readdirSync(join(folder, 'tmp'))).toEqual([])
-    })
-
-    it('says why it ended where its port is taken, and leaves nothing of that', async () => {
-      const { port } = await begin({ dir: join(folder, 'data') })
-      await expect(begin({ port })).rejects.toThrow(/address already in use/i)
       expect(readdirSync(join(folder, 'tmp'))).toEqual([])
     })
   })

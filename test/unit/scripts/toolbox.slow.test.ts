@@ -132,19 +132,23 @@ describe('a free port', () => {
 
   it('is one on which nobody listens, on any of the addresses', async () => {
     const next = await freePort()
-    const servers = await Promise.all([next + 1, next + 2].map((port, index) => listen(port, `127.0.0.${index + 2}`)))
-    expect(await freePortOn(['127.0.0.2', '127.0.0.3'])).toBeGreaterThan(next + 2)
+    // These ports are not reserved, so the addresses are ones that no other test uses.
+    const servers = await Promise.all([next + 1, next + 2].map((port, index) => listen(port, `127.0.0.${index + 202}`)))
+    expect(await freePortOn(['127.0.0.202', '127.0.0.203'])).toBeGreaterThan(next + 2)
     for (const server of servers) server.close()
   })
 
   it('is of one process while that lives, also while nobody listens there', async () => {
-    const next = (await freePort()) + 1
+    const first = (await freePort()) + 1
     const program = `import { reservePort } from '${new URL('../../../scripts/toolbox/ports.ts', import.meta.url)}'
-      console.log(await reservePort(${next}))
+      let port = ${first}
+      while (!(await reservePort(port))) port++
+      console.log(String(port))
       process.stdin.resume()`
     const other = spawn(process.execPath, ['--input-type=module', '-e', program], { stdio: ['pipe', 'pipe', 'inherit'] })
+    const next = Number(String((await once(other.stdout, 'data'))[0]))
     try {
-      expect(String((await once(other.stdout, 'data'))[0]).trim()).toBe('true')
+      expect(await reservePort(next)).toBe(false)
       expect(await freePort()).not.toBe(next)
     } finally {
       other.stdin.end()

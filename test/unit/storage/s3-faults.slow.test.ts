@@ -29,7 +29,7 @@ const open = (more: Partial<S3Options> = {}) =>
     region: 'us-east-1',
     prefix: '',
     endpoint: proxy.endpoint,
-    idleMs: 2_000,
+    idleMs: 60_000,
     credentials: { accessKeyId: server.accessKeyId, secretAccessKey: server.secretAccessKey },
     ...more,
   })
@@ -140,7 +140,9 @@ describe('S3 that stops in the middle', () => {
   it.each(['cut', 'silent'] as const)('of a download (%s) is an error of the stream, never a short read', async (fault) => {
     const { key } = await stored()
     proxy.failNext(is('GET', key), fault)
-    await expect(readAll(bare, key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true, object: key })
+    const impatient = open({ idleMs: 2_000 })
+    await expect(readAll(impatient, key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true, object: key })
+    impatient.close()
   })
 
   it('of a download goes on from there with retries', async () => {

@@ -39,6 +39,8 @@ export interface NeumannOptions {
   wal?: Partial<Config['wal']>
   /** False: folders and configs only, as on machines where Neumann was just installed. */
   start?: boolean
+  /** Interval at which `leader()` polls the nodes; 50 ms by default. */
+  pollMs?: number
 }
 
 /**
@@ -56,7 +58,7 @@ export async function startNeumann(options: NeumannOptions = {}): Promise<Neuman
     const config = { node: { id: node.id }, cluster: { members }, raft: options.raft ?? {}, wal: options.wal ?? {} }
     await writeFile(configFile(node.dir), printConfig(config))
   }
-  const cluster = clusterOf(dir, nodes, !options.dir)
+  const cluster = clusterOf(dir, nodes, !options.dir, options.pollMs ?? 50)
   if (options.start === false) return cluster
   try {
     await Promise.all(nodes.map((node) => node.start()))
@@ -75,7 +77,7 @@ async function newMembers(ids: readonly number[]): Promise<Member[]> {
   return members
 }
 
-function clusterOf(dir: string, nodes: NeumannNode[], remove: boolean): Neumann {
+function clusterOf(dir: string, nodes: NeumannNode[], remove: boolean, everyMs: number): Neumann {
   const running = () => nodes.filter((node) => node.running)
   const anyOf = (node?: NeumannNode): NeumannNode => {
     const found = node ?? running()[0]
@@ -98,7 +100,7 @@ function clusterOf(dir: string, nodes: NeumannNode[], remove: boolean): Neumann 
       const env = { NEUMANN_ADDR: anyOf(node).url.replace('http://', '') }
       return run({ program: join(NEUMANN_BIN, 'neumann-admin'), args, env }, { timeoutMs: 60_000, accept: [exitCode] })
     },
-    leader: () => until(agreed, { timeoutMs: 60_000, what: 'the nodes to agree on a leader' }),
+    leader: () => until(agreed, { timeoutMs: 60_000, everyMs, what: 'the nodes to agree on a leader' }),
     put: async (key, value) => {
       const reply = await fetch(`${anyOf().url}/kv`, { method: 'POST', body: JSON.stringify({ key, value }) })
       const body = (await reply.json()) as { index: number; term: number; time: string; error?: string }
