@@ -18,6 +18,7 @@ import { registerSearchAttributes } from '../../src/temporal/search-attributes.t
 import { openServices } from '../../workers/services.ts'
 import { parseRoles, type RunningWorker, startWorker } from '../../workers/worker.ts'
 import { makeIdentity } from './age.ts'
+import { dropTemplate0, QUIET } from './sites.ts'
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
@@ -35,7 +36,7 @@ export interface PairSource {
   slowUntil: string
   /** Runs a workflow to its end. */
   run<T = unknown>(type: string, input: object): Promise<T>
-  /** Runs while a worker serves these roles, instead of all. */
+  /** Runs `act` while workers serve exactly these roles. The workers keep running for the next call. */
   served<T>(roles: string, act: () => Promise<T>): Promise<T>
   destroy(): Promise<void>
 }
@@ -51,8 +52,9 @@ export async function createPairSource(): Promise<PairSource> {
     const backrest = (site: string) => join(dir, site, 'backrest', 'pgbackrest.conf')
     const program = `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA}`
     const archive = { archive_mode: 'on', archive_command: `${program} archive-push %p`, restore_command: `${program} archive-get %f "%p"` }
-    const pair = await createPair({ dir, dbname: 'shop', settings: archive })
+    const pair = await createPair({ dir, dbname: 'shop', settings: { ...archive, ...QUIET } })
     cleanup.add(() => pair.destroy())
+    await dropTemplate0(pair.primary)
     const repo = { type: 'posix', path: join(dir, 'repo') } as const
     for (const site of [pair.primary, pair.standby])
       await writePgbackrestConfig({
@@ -80,6 +82,12 @@ export async function createPairSource(): Promise<PairSource> {
     await registerSearchAttributes(client)
     const services = openServices(config)
     cleanup.add(() => services.close())
+    const workers = new Map<string, RunningWorker>()
+    const stopWorkers = async (roles: string[]) => {
+      await Promise.all(roles.map((role) => workers.get(role)?.stop()))
+      for (const role of roles) workers.delete(role)
+    }
+    cleanup.add(() => stopWorkers([...workers.keys()]))
     return {
       pair,
       config,
@@ -90,13 +98,10 @@ export async function createPairSource(): Promise<PairSource> {
       slowUntil,
       run: (type, input) => runWorkflow(client, type, input),
       async served(roles, act) {
-        const workers: RunningWorker[] = []
-        try {
-          for (const role of roles.split(',')) workers.push(await startWorker(onOwnDisk(config, role), parseRoles(role)))
-          return await act()
-        } finally {
-          await Promise.all(workers.map((worker) => worker.stop()))
-        }
+        const wanted = roles.split(',')
+        await stopWorkers([...workers.keys()].filter((role) => !wanted.includes(role)))
+        for (const role of wanted) if (!workers.has(role)) workers.set(role, await startWorker(onOwnDisk(config, role), parseRoles(role)))
+        return act()
       },
       destroy: cleanup.end,
     }
@@ -148,7 +153,7 @@ async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil
     repository: 'hot',
     scratchDir,
     commands: {
-      capture: ['sh', '-c', `until [ -e ${slowUntil} ]; do sleep 0.1; done; echo rows`],
+      capture: ['sh', '-c', `until [ -e ${slowUntil} ]; do sleep 0.5; done; echo rows`],
       restore: ['sh', '-c', 'cat > $HOLDFAST_DIR/rows'],
       verify: ['true'],
     },

@@ -1,12 +1,28 @@
-/** Less common cases of the backup workflow. backup.test.ts has the main paths. */
+/** Less common cases of the backup workflow and of verifying its points. backup.test.ts has the main paths. */
+import { mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { Context } from '@temporalio/activity'
 import type { WorkflowHandle } from '@temporalio/client'
-import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { RunView } from '../../src/contract/messages.ts'
-import { viewQuery } from '../../src/contract/messages.ts'
+import { afterAll, beforeAll, beforeEach, describe, expect, test } from 'vitest'
+import { createPublishActivities } from '../../activities/publish.ts'
+import type { Services } from '../../activities/services.ts'
+import { dataPrefix, manifestKey, reservationKey } from '../../src/catalog/keys.ts'
+import { stage as stageCapture } from '../../src/catalog/staged.ts'
+import { createProgram } from '../../src/cli/program.ts'
+import { logicalSource, physicalSource } from '../../src/config/schema.ts'
+import { type RunView, viewQuery } from '../../src/contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { EXIT } from '../../src/core/errors.ts'
+import type { Reference } from '../../src/core/records.ts'
+import { createFolderStore } from '../../src/storage/folder.ts'
+import { createMemoryStore } from '../../src/storage/memory.ts'
+import type { Store } from '../../src/storage/store.ts'
+import { openServices } from '../../workers/services.ts'
+import { addPoint, catalogOn, manifestOf, proofOf, putArtifact, SIGNING } from '../support/catalog.ts'
 import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { catchStreams } from '../unit/cli/support.ts'
 
 let stage: Stage
 beforeAll(async () => {
@@ -217,5 +233,261 @@ test('a backup that a restore or a new timeline waits for goes before ordinary o
   await stage.play(sourceFakes({ dump }), async () => {
     for (const kind of ['manual', 'pre_restore', 'post_failover']) await (await start({ kind })).result()
     expect(priorities).toEqual([3, 1, 1])
+  })
+})
+
+// The publish step of a run that nobody waits for any more: it asks right before it makes a point visible.
+describe('publishing', () => {
+  const KEY = manifestKey('orders', POINT)
+
+  const REFERENCE: Reference = {
+    engine: 'pgbackrest',
+    stanza: 'orders',
+    repoPath: '/repo',
+    label: '20260115-120000F',
+    type: 'full',
+    walStart: '000000010000000000000001',
+    walStop: '000000010000000000000002',
+    needs: [],
+    manifestDigest: 'a'.repeat(64),
+  }
+  const logical = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot' })
+  const physical = physicalSource.parse({
+    driver: 'postgres-physical',
+    connection: '${env:UNUSED}',
+    repository: 'hot',
+    host: 'db1',
+    stanza: 'orders',
+    pgbackrestConfig: '/unused',
+  })
+
+  /** What a test holds up: each is awaited before that call on that object. */
+  interface Delays {
+    head?: (key: string) => Promise<void>
+    put?: (key: string) => Promise<void>
+  }
+
+  /** A repository with a capture of `POINT`, and the step that publishes it. */
+  async function captured({ head, put }: Delays, reference?: Reference) {
+    const store = createMemoryStore()
+    await catalogOn(store).reserveId('orders', 'manual', new Date('2026-01-15T12:00:00Z'))
+    const artifacts = reference ? [] : [await putArtifact(store, 'orders', POINT)]
+    const { consistency, createdAt, versions } = manifestOf('orders', POINT, [])
+    const sizes = { sizeBytes: 100, storedBytes: 50, fileCount: 1, warnings: [] }
+    const digest = await stageCapture(
+      store,
+      { source: 'orders', id: POINT, attempt: 1 },
+      { artifacts, consistency, versions, startedAt: createdAt, ...sizes, ...(reference && { reference }) },
+    )
+    const puts: string[] = []
+    const seen: Store = {
+      ...store,
+      head: async (key) => {
+        await head?.(key)
+        return store.head(key)
+      },
+      put: async (key, body, options) => {
+        await put?.(key)
+        puts.push(key)
+        return store.put(key, body, options)
+      },
+    }
+    const services = {
+      config: { encryption: { recipients: [] }, sources: { orders: reference ? physical : logical } },
+      store: async () => seen,
+      catalog: async () => catalogOn(seen),
+    } as unknown as Services
+    const { publish, discard } = createPublishActivities(services)
+    const dump = async () => ({ attempt: 1, digest, ...sizes })
+    return { store, puts, publish, discard, dump }
+  }
+  /** Holds up the first that comes: the later ones are of tries that are not frozen. */
+  function freeze(key: string) {
+    const reached = Promise.withResolvers<void>()
+    const thaw = Promise.withResolvers<void>()
+    let first = true
+    const hold = async (asked: string) => {
+      if (asked !== key || !first) return
+      first = false
+      reached.resolve()
+      await thaw.promise
+    }
+    return { hold, reached: reached.promise, thaw: thaw.resolve }
+  }
+  /** The same step, with how its first try ended. */
+  function noted<I, T>(step: (input: I) => Promise<T>, later: (input: I) => Promise<T> = step) {
+    const ended = Promise.withResolvers<unknown>()
+    let tries = 0
+    const run = (input: I) => {
+      if (++tries > 1) return later(input)
+      const first = step(input)
+      first.then(ended.resolve, ended.resolve)
+      return first
+    }
+    return { run, ended: ended.promise }
+  }
+  const listed = async (store: Store) => (await catalogOn(store).listPoints('orders')).map(({ id }) => id)
+  const start = (workflowId: string) =>
+    stage.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId, args: [{ source: 'orders' }] })
+
+  test('a run that is waited for publishes, with objects or a reference', async () => {
+    for (const reference of [undefined, REFERENCE]) {
+      const { store, publish, dump } = await captured({}, reference)
+      await stage.play(sourceFakes({ publish, dump }), async () => {
+        await (await start(`publish-wanted-${reference?.engine}`)).result()
+      })
+      expect(await listed(store)).toEqual([POINT])
+    }
+  })
+
+  test('a step that thaws after its run was given up puts no manifest', async () => {
+    const frozen = freeze(`${dataPrefix('orders', POINT)}database.zst.age`)
+    const { store, puts, publish, dump } = await captured({ head: frozen.hold })
+    const first = noted(publish)
+    await stage.play(sourceFakes({ publish: first.run, dump }), async () => {
+      const run = await start('publish-given-up')
+      await frozen.reached
+      await run.terminate('given up')
+      frozen.thaw()
+      expect(await first.ended).toMatchObject({ code: 'CANCELLED', message: expect.stringContaining('is stale') })
+    })
+    expect(puts).not.toContain(KEY)
+    expect(await store.head(KEY)).toBeUndefined()
+  })
+
+  test('a write that was frozen until its run had discarded the point is withdrawn, also where an engine keeps the data', async () => {
+    for (const reference of [undefined, REFERENCE]) {
+      const frozen = freeze(KEY)
+      const { store, publish, discard, dump } = await captured({ put: frozen.hold }, reference)
+      const first = noted(publish, async () => {
+        throw refused('INTEGRITY', 'no better the second time')
+      })
+      await stage.play(sourceFakes({ publish: first.run, discard, dump }), async () => {
+        const run = await start(`publish-discarded-${reference?.engine}`)
+        await frozen.reached
+        expect(await endOf(run.result())).toMatchObject({ code: 'INTEGRITY' })
+        frozen.thaw()
+        expect(await first.ended).toMatchObject({ code: 'INTEGRITY', message: expect.stringContaining('it was withdrawn') })
+      })
+      expect(await listed(store)).toEqual([])
+    }
+  })
+
+  test('a write whose later try published the point is not withdrawn when it thaws', async () => {
+    const frozen = freeze(reservationKey('orders', POINT))
+    const { store, publish, dump } = await captured({ head: frozen.hold }, REFERENCE)
+    const first = noted(publish)
+    await stage.play(sourceFakes({ publish: first.run, dump }), async () => {
+      const run = await start('publish-again')
+      await frozen.reached
+      expect(await store.head(KEY)).toBeDefined()
+      await run.result()
+      frozen.thaw()
+      expect(await first.ended).toEqual({ id: POINT })
+    })
+    expect(await listed(store)).toEqual([POINT])
+  })
+})
+
+// One command proves every point of a source that is not proved yet: a real folder with points, and proofs that play their part.
+describe('verify --unverified', () => {
+  const PROVED = '20260101_030000_scheduled'
+  const READ = '20260102_030000_scheduled'
+  const NEW = '20260103_030000_scheduled'
+  const NEWEST = '20260104_030000_scheduled'
+  const FAILED = '20260105_030000_scheduled'
+
+  let dir: string
+
+  beforeEach(async () => {
+    dir = await mkdtemp(join(tmpdir(), 'holdfast-unproved-'))
+    await mkdir(join(dir, 'repository'))
+    const store = await createFolderStore(join(dir, 'repository'))
+    const catalog = catalogOn(store)
+    for (const id of [PROVED, READ, NEW, NEWEST, FAILED]) await addPoint(store, id)
+    const prove = async (id: string, more: object) => {
+      const { manifest, digest } = await catalog.readManifest('orders', id)
+      await catalog.appendProof(proofOf(manifest, digest, more))
+    }
+    await prove(PROVED, { depth: 'restore' })
+    await prove(READ, { depth: 'read' })
+    await prove(FAILED, { depth: 'full', ok: false })
+    await writeFile(
+      join(dir, 'holdfast.yaml'),
+      `temporal: ${JSON.stringify(stage.temporal)}
+repositories: { main: { type: folder, path: repository } }
+encryption: { recipients: [age1qyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqszqgpqyqs3290gq] }
+signing: { keyId: ${SIGNING.keyId}, publicKeys: { ${SIGNING.keyId}: "${SIGNING.publicKey}" } }
+sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", repository: main } }
+`,
+    )
+    return () => rm(dir, { recursive: true, force: true })
+  })
+
+  async function holdfast(...args: string[]) {
+    const streams = catchStreams()
+    const unused = async () => {}
+    const program = createProgram({ serve: unused, dev: unused, openServices }, streams)
+    const code = await program.run(['--config', join(dir, 'holdfast.yaml'), ...args])
+    return { code, stdout: streams.stdout, stderr: streams.stderr }
+  }
+
+  type Outcome = 'passes' | 'fails' | 'no key'
+  /** Whatever is not named passes. */
+  function proofs(outcomes: Record<string, Outcome> = {}) {
+    const asked: string[] = []
+    const fakes = sourceFakes({
+      resolvePoint: async ({ recoveryPoint }) => ({ id: recoveryPoint }),
+      proveRestore: async ({ source, id, depth }) => {
+        asked.push(`${id} ${depth}`)
+        if (outcomes[id] === 'no key') throw refused('KEY_MISSING', 'no identity here')
+        const ok = outcomes[id] !== 'fails'
+        return { ok, source, id, depth, seconds: 1, assertions: 3, passed: ok ? 3 : 2, failures: ok ? [] : ['rows: expected 2, found 1'] }
+      },
+    })
+    return { asked, fakes }
+  }
+
+  test('all points that no restore has proved are proved, the newest first, and no other', async () => {
+    const { asked, fakes } = proofs()
+    await stage.play(fakes, async () => {
+      const { code, stdout } = await holdfast('verify', 'orders', '--unverified')
+      expect(asked).toEqual([FAILED, NEWEST, NEW, READ].map((id) => `${id} full`))
+      expect([code, stdout]).toEqual([
+        EXIT.ok,
+        expect.stringContaining('orders: 5 recovery points; 1 were verified before, 4 now, 0 failed'),
+      ])
+    })
+  })
+
+  test('where a look is enough, points that have had it are left out', async () => {
+    const { asked, fakes } = proofs()
+    await stage.play(fakes, async () => {
+      expect((await holdfast('verify', 'orders', '--unverified', '--depth', 'read')).code).toBe(EXIT.ok)
+      expect(asked).toEqual([FAILED, NEWEST, NEW].map((id) => `${id} read`))
+    })
+  })
+
+  test('one that fails keeps none from its turn; the exit code is that of a failed proof, whatever else went wrong', async () => {
+    const { asked, fakes } = proofs({ [FAILED]: 'no key', [NEWEST]: 'fails', [NEW]: 'no key' })
+    await stage.play(fakes, async () => {
+      const { code, stdout } = await holdfast('--json', 'verify', 'orders', '--unverified')
+      expect(asked).toHaveLength(4)
+      expect(code).toBe(EXIT.integrity)
+      expect(JSON.parse(stdout)).toMatchObject({
+        proved: [{ id: READ }],
+        failed: [
+          { id: FAILED, code: 'KEY_MISSING' },
+          { id: NEWEST, code: 'VERIFY_FAILED', message: expect.stringContaining('expected 2, found 1') },
+          { id: NEW, code: 'KEY_MISSING' },
+        ],
+      })
+    })
+  })
+
+  test('a point, a scratch instance to keep, not to wait and a depth that nobody knows make no sense with it', async () => {
+    for (const word of [[NEW], ['--keep'], ['--detach'], ['--depth', 'deep']])
+      expect((await holdfast('verify', 'orders', '--unverified', ...word)).code).toBe(EXIT.usage)
+    expect((await holdfast('verify', 'nobody', '--unverified')).code).toBe(EXIT.notFound)
   })
 })

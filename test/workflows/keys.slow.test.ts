@@ -1,5 +1,5 @@
 /** Keys, from a backup by a worker that has none to a point that only the key in the safe opens: real steps, a real folder. */
-import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
+import { cp, mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from 'vitest'
@@ -43,17 +43,25 @@ afterAll(async () => {
 })
 
 const opened: Omit<WiredServices, 'client'>[] = []
-beforeEach(async () => {
+/** The point of the source `settings`. Each test begins with a fresh copy of the repository that holds it. */
+let id: string
+beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-rotation-'))
   for (const folder of ['settings', 'plans']) await mkdir(join(dir, folder))
   hot = await initFolderRepository(join(dir, 'repository'))
   await writeFile(join(dir, 'settings', 'a.conf'), 'a = 1\n')
   await writeFile(join(dir, 'plans', 'b.md'), 'first this, then that\n')
+  id = await withWorkers(backUp)
+  await cp(join(dir, 'repository'), join(dir, 'pristine'), { recursive: true })
+})
+beforeEach(async () => {
+  await rm(join(dir, 'repository'), { recursive: true })
+  await cp(join(dir, 'pristine'), join(dir, 'repository'), { recursive: true })
 })
 afterEach(async () => {
   for (const services of opened.splice(0)) await services.close()
-  await rm(dir, { recursive: true, force: true })
 })
+afterAll(() => rm(dir, { recursive: true, force: true }))
 
 interface Keys {
   recipients: Identity[]
@@ -88,19 +96,18 @@ type Worker = ReturnType<typeof workerWith>
 
 /** Whoever serves the queues at the moment: workers come and go faster than their processes would. */
 let serving: Worker
-function onStage(promise: string, act: () => Promise<void>): void {
-  test(promise, () => {
-    const names = Object.keys(workerWith({ recipients: [old] }).activities)
-    const serve = (name: string) => async (input: unknown) => {
-      try {
-        return await serving.activities[name]?.(input)
-      } catch (error) {
-        throw toFailure(error)
-      }
+function withWorkers<T>(act: () => Promise<T>): Promise<T> {
+  const names = Object.keys(workerWith({ recipients: [old] }).activities)
+  const serve = (name: string) => async (input: unknown) => {
+    try {
+      return await serving.activities[name]?.(input)
+    } catch (error) {
+      throw toFailure(error)
     }
-    return stage.play(Object.fromEntries(names.map((name) => [name, serve(name)])), act)
-  })
+  }
+  return stage.play(Object.fromEntries(names.map((name) => [name, serve(name)])), act)
 }
+const onStage = (promise: string, act: () => Promise<void>) => test(promise, () => withWorkers(act))
 
 let count = 0
 async function start(worker: Worker, type: string, input: object) {
@@ -137,7 +144,6 @@ async function reads(identity: Identity, source = 'settings'): Promise<boolean> 
 }
 
 onStage('a worker without any private key takes backups; what it stored opens with the key in the safe alone', async () => {
-  const id = await backUp()
   const blind = workerWith({ recipients: [old], breakGlass: safe })
   expect(await refusal(blind, 'verifyRestore', { source: 'settings', depth: 'read' })).toMatchObject({ code: 'KEY_MISSING' })
   const catalog = await blind.services.catalog('hot')
@@ -149,7 +155,6 @@ onStage('a worker without any private key takes backups; what it stored opens wi
 })
 
 onStage('a rotation makes every point readable for the new recipients, with or without break glass, and moves no data', async () => {
-  const id = await backUp()
   const worker = workerWith({ recipients: [next], breakGlass: newSafe, identityFile: old.file })
   const store = await worker.services.store('hot')
   const data = async () => (await keysIn(store)).filter((key) => key.includes('/data/'))
@@ -179,7 +184,6 @@ onStage('a rotation makes every point readable for the new recipients, with or w
 })
 
 onStage('the next rotation needs only the key of the one before', async () => {
-  await backUp()
   await play(workerWith({ recipients: [next], identityFile: old.file }), 'rotateKeys')
   expect(await reads(newSafe)).toBe(false)
   expect(await play(workerWith({ recipients: [newSafe], identityFile: next.file }), 'rotateKeys')).toMatchObject({
@@ -189,7 +193,6 @@ onStage('the next rotation needs only the key of the one before', async () => {
 })
 
 onStage('a rotation by somebody who cannot read a point leaves it as it is and fails, naming it', async () => {
-  const id = await backUp()
   expect(await refusal(workerWith({ recipients: [next], identityFile: next.file }), 'rotateKeys')).toMatchObject({
     code: 'KEY_WRONG',
     outcome: 'failed',
@@ -205,7 +208,6 @@ onStage('a rotation by somebody who cannot read a point leaves it as it is and f
 })
 
 onStage('a planted note is named, and keeps a rotation from believing that all is done', async () => {
-  const id = await backUp()
   const worker = workerWith({ recipients: [next], identityFile: old.file })
   const at = '2026-01-02T03:04:05.678Z'
   const note = { format: 'holdfast/v1', type: 'keys', source: 'settings', id, at, workflowId: 'w', runId: 'r' } as const
@@ -221,7 +223,6 @@ onStage('a planted note is named, and keeps a rotation from believing that all i
 })
 
 onStage('the check opens the oldest point of every source, and fails the day that nobody can', async () => {
-  const id = await backUp()
   const checked = await play(workerWith({ recipients: [next], identityFile: old.file }), 'checkKeys')
   expect(checked).toMatchObject({
     outcome: 'success',
@@ -250,10 +251,13 @@ async function statusText(): Promise<string> {
 }
 
 onStage('a look that failed stays in sight until one at all sources ends well', async () => {
-  await backUp()
   const seen = async (ended: string) => {
     const found = () => lastKeyCheck(stage.client)
-    return until(async () => ((await found())?.workflowId === ended ? found() : undefined), { timeoutMs: 60_000, what: ended })
+    return until(async () => ((await found())?.workflowId === ended ? found() : undefined), {
+      timeoutMs: 60_000,
+      everyMs: 250,
+      what: ended,
+    })
   }
   const look = async (identity: Identity, input: object = {}) => {
     const run = await start(workerWith({ recipients: [next], identityFile: identity.file }), 'checkKeys', input)
@@ -269,7 +273,7 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
     for await (const { closeTime } of stage.client.workflow.list({ query: `WorkflowId = '${one}'` })) if (closeTime) return true
     return false
   }
-  await until(listed, { timeoutMs: 60_000, what: one })
+  await until(listed, { timeoutMs: 60_000, everyMs: 250, what: one })
   expect(await lastKeyCheck(stage.client)).toMatchObject({ workflowId: failed })
 
   expect(await seen(await look(old))).toMatchObject({ ok: true })
@@ -277,7 +281,6 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
 })
 
 onStage('no key and nothing of an identity file stands in a history', async () => {
-  await backUp()
   const worker = workerWith({ recipients: [next], identityFile: old.file })
   const run = await start(worker, 'rotateKeys', {})
   await run.result()

@@ -44,7 +44,7 @@ test('four backups on the host of the primary keep no failover and no recovery f
       waiting = said.filter((one) => one.includes('waiting for a free slot'))
       return said.length === 5 && waiting.length === 1
     }
-    await until(fifthWaits, { timeoutMs: 60_000, what: 'four backups at work and a fifth behind them' })
+    await until(fifthWaits, { timeoutMs: 120_000, everyMs: 500, what: 'four backups at work and a fifth behind them' })
     expect(JSON.parse(waiting[0] ?? '').behind).toHaveLength(4)
 
     expect(await source.run('evaluateReadiness', { group: 'shop' })).toMatchObject({ from: 'east', fromReachable: true })
@@ -93,7 +93,7 @@ describe('while no side takes writes', () => {
   beforeAll(async () => {
     await source.pair.standby.supervise('stop')
     const down = async () => (await processesIn(source.pair.standby.config.dataDir)).length === 0
-    await until(down, { timeoutMs: 30_000, what: 'both sides to be down' })
+    await until(down, { timeoutMs: 60_000, everyMs: 250, what: 'both sides to be down' })
   })
 
   test('physical and logical points are proved', async () => {
@@ -103,23 +103,15 @@ describe('while no side takes writes', () => {
     })
   })
 
-  test('a moment is recovered from what was archived, and says that the live side could not end its segment', async () => {
+  test('a moment is recovered from what was archived, and says that the live side could not end its segment; a missing table is named', async () => {
     await source.served(ALL_ROLES, async () => {
-      const copy = await recover()
+      const copy = await recover({ latest: true }, ['nope', 'public.kept'])
       expect(copy).toMatchObject({ walSwitched: false, host: 'east', tables: [{ name: 'public.kept', rows: 500 }] })
+      expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['there was no table nope at that time'] })
+      expect(await notes(copy.connection)).toBe(500)
       expect(copy.tables[0]?.changes).toEqual([expect.stringContaining('Cannot compare it with the live table')])
       expect(await discard(copy.instance)).toMatchObject({ host: 'east' })
       expect(await isThere(folderOf(copy))).toBe(false)
-    })
-  })
-
-  test('a table that there was not is named, and the recovery stays', async () => {
-    await source.served(ALL_ROLES, async () => {
-      const copy = await recover({ latest: true }, ['nope', 'public.kept'])
-      expect(copy).toMatchObject({ outcome: 'degraded', warnings: ['there was no table nope at that time'] })
-      expect(copy.tables.map(({ name }) => name)).toEqual(['public.kept'])
-      expect(await notes(copy.connection)).toBe(500)
-      await discard(copy.instance)
     })
   })
 

@@ -1,10 +1,12 @@
-/** Less common cases of restores and verifications. restore.test.ts has the main paths. */
+/** Less common cases of restores, verifications and migrations. restore.test.ts and migrate.test.ts have the main paths. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { type LockView, lockQuery } from '../../src/contract/messages.ts'
+import { type Ended, lockQuery, type LockView } from '../../src/contract/messages.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
+import { pairFakes, PLAN } from '../support/workflows/pair.ts'
 import { CONFIRMED, createGate, endOf, FINGERPRINT, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
-import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
 beforeAll(async () => {
@@ -252,8 +254,8 @@ test('a cancel in the middle removes what was restored aside before another rest
     await first.cancel()
     await removing.reached()
     // The first is still removing, and still holds the source.
-    const lock: LockView = await stage.client.workflow.getHandle('lock/points/orders').query(lockQuery)
-    expect(lock).toMatchObject({ holder: { workflowId: first.workflowId }, waiting: ['restore of orders'] })
+    const lock = (): Promise<LockView> => stage.client.workflow.getHandle('lock/points/orders').query(lockQuery)
+    await expect.poll(lock, { interval: 200 }).toMatchObject({ holder: { workflowId: first.workflowId }, waiting: ['restore of orders'] })
     expect(stage.ran.filter((name) => name === 'checkRestore')).toHaveLength(1)
     removing.open()
     expect((await endOf(first.result())).code).toBe('CancelledFailure')
@@ -280,5 +282,287 @@ test('a failed verification names the objects that did not come back, and the in
     const end = await endOf((await start('verifyRestore', { keep: true })).result())
     expect(end.message).toContain('missing: extension postgis')
     expect(end.next).toMatch(/"host=\/scratch".*holdfast discard \w+ proof-1$/)
+  })
+})
+
+// What a restore over a side of a pair does with the other one, in which order, and what it takes back.
+describe('a restore over a pair', () => {
+  const side = (role: 'primary' | 'standby' | 'down', more: object = {}) => ({
+    reachable: true,
+    running: role !== 'down',
+    role,
+    pinned: false,
+    epoch: 4,
+    walReadable: true,
+    streaming: false,
+    ...more,
+  })
+  const fakes = (own: Fakes = {}, west: object = side('standby')): Fakes => ({
+    ...sourceFakes(),
+    ...pairFakes(),
+    resolveSource: async ({ live }) => ({ driver: 'postgres-physical', host: 'db1', ...(live && { pair: 'shop' }) }),
+    inspect: async ({ site }) => (site === 'east' ? side('primary') : west),
+    planSwitch: async () => ({ ...PLAN, findings: [{ name: 'standby streams', ok: false, blocks: true, detail: 'it does not' }] }),
+    retireStandby: async () => undefined,
+    lookAtRetired: async () => ({ had: 'own' }),
+    exportLostWrites: async () => ({ known: true, transactions: 0, tables: [], exported: [], bytes: 0 }),
+    rewindOldPrimary: async () => ({ method: 'rewind' }),
+    removeKept: async () => ({}),
+    isApart: async () => ({ apart: false }),
+    ...own,
+  })
+  const fail = async () => {
+    throw refused('SPACE_SHORT', 'the disk is full')
+  }
+  const OF_INTEREST = ['restoreAside', 'retireStandby', 'swapIn', 'rewindOldPrimary', 'awaitStreaming', 'removeAside', 'isApart', 'unfence']
+  const steps = () => stage.ran.filter((name) => OF_INTEREST.includes(name))
+
+  const restore = () =>
+    stage.client.workflow.start('restore', {
+      taskQueue: 'holdfast',
+      workflowId: `restore-pair-${++count}`,
+      args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'live', confirm: FINGERPRINT, safetyBackup: false }],
+    })
+  const done = async () => (await (await restore()).result()) as RestoreReport & Ended
+  const failed = async () => endOf((await restore()).result())
+
+  test('the other side serves until the copy is whole, is fenced before the data change, and follows once they have', async () => {
+    const epochs: unknown[] = []
+    const retireStandby = async ({ epoch }: { epoch: number }) => {
+      epochs.push(epoch)
+    }
+    await stage.play(fakes({ retireStandby }), async () => {
+      expect(await done()).toMatchObject({ outcome: 'success', notes: ['west streams from east again, by rewind'] })
+      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'swapIn', 'retireStandby', 'rewindOldPrimary', 'awaitStreaming'])
+      expect(epochs[0]).toBe(5)
+    })
+  })
+
+  test('a side that does not follow degrades the restore, which stays done, and the warning has the command', async () => {
+    await stage.play(fakes({ rewindOldPrimary: fail }), async () => {
+      const { outcome, warnings, keptAs } = await done()
+      expect({ outcome, keptAs }).toEqual({ outcome: 'degraded', keptAs: 'shop_pre_restore' })
+      expect(warnings).toEqual([expect.stringMatching(/shop has no standby.*the disk is full.*holdfast rebuild-standby shop/)])
+      expect(stage.ran).not.toContain('removeAside')
+    })
+  })
+
+  test('a swap that fails is taken back first, and then the fence', async () => {
+    await stage.play(fakes({ swapIn: fail }), async () => {
+      expect((await failed()).code).toBe('SPACE_SHORT')
+      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'swapIn', 'removeAside', 'isApart', 'unfence'])
+    })
+  })
+
+  test('where the data have changed all the same, the other side stays fenced: it would bring back what was replaced', async () => {
+    await stage.play(fakes({ swapIn: fail, isApart: async () => ({ apart: true }) }), async () => {
+      expect((await failed()).message).toMatch(/Cannot start west again.*holdfast rebuild-standby shop/)
+      expect(stage.ran).not.toContain('unfence')
+    })
+  })
+
+  test.each([
+    ['nothing was fenced', fakes({ restoreAside: fail })],
+    ['it was down before, and may be a primary of before', fakes({ swapIn: fail }, side('down', { pinned: true }))],
+  ])('a side is never started by an undo where %s', async (_, played) => {
+    await stage.play(played, async () => {
+      expect((await failed()).code).toBe('SPACE_SHORT')
+      expect(stage.ran).toContain('removeAside')
+      expect(stage.ran).not.toContain('unfence')
+    })
+  })
+
+  test('where nobody can tell whether they have, it stays fenced as well, and the message has the way out', async () => {
+    const isApart = async () => {
+      throw refused('SOURCE_UNREACHABLE', 'connection refused')
+    }
+    await stage.play(fakes({ swapIn: fail, isApart }), async () => {
+      expect((await failed()).message).toMatch(/Cannot start west again.*connection refused.*docs\/pair\.md/)
+      expect(stage.ran).not.toContain('unfence')
+    })
+  })
+
+  test('a fence that fails is taken back without a look at the primary, whose data nobody has touched', async () => {
+    await stage.play(fakes({ retireStandby: fail }), async () => {
+      expect((await failed()).code).toBe('SPACE_SHORT')
+      expect(steps()).toEqual(['restoreAside', 'retireStandby', 'removeAside', 'unfence'])
+    })
+  })
+
+  test('what only the other side had, as a primary of before, is said', async () => {
+    const exportLostWrites = async () => ({ known: true, transactions: 3, tables: [], exported: ['lost.csv'], bytes: 1 })
+    await stage.play(fakes({ exportLostWrites }, side('down', { pinned: true })), async () => {
+      expect(await done()).toMatchObject({ outcome: 'degraded', warnings: ['3 transactions existed only on west: lost.csv'] })
+    })
+  })
+
+  test.each([
+    ['that streams is known to have nothing of its own', true],
+    ['that does not stream is looked through for what only it has', false],
+  ])('a standby %s', async (_, streaming) => {
+    let looks = 0
+    const planSwitch = async () => ({
+      ...PLAN,
+      findings: [{ name: 'standby streams', ok: streaming && looks++ === 0, blocks: true, detail: 'it does not' }],
+    })
+    await stage.play(fakes({ planSwitch }), async () => {
+      await done()
+      expect(stage.ran.includes('exportLostWrites')).toBe(!streaming)
+    })
+  })
+
+  test.each([
+    ['does not answer', side('down', { reachable: false, why: 'no worker' }), 'host:db2'],
+    ['takes writes as well', side('primary'), 'stop the other one now'],
+  ])('another side that %s refuses the restore before anything is touched', async (_, west, next) => {
+    await stage.play(fakes({}, west), async () => {
+      const end = await failed()
+      expect(end.code).toBe('NOT_READY')
+      expect(end.message).toContain(next)
+      expect(steps()).toEqual([])
+    })
+  })
+
+  test.each([
+    ['a standby that may have what no archive has', side('standby')],
+    ['data that a stopped server has left', side('down')],
+  ])('without a primary, %s is failed over to, and not restored over', async (_, west) => {
+    const inspect = async ({ site }: { site: string }) => (site === 'east' ? side('down', { walReadable: false }) : west)
+    await stage.play(fakes({ inspect }), async () => {
+      const end = await failed()
+      expect(end.code).toBe('NOT_READY')
+      expect(end.message).toContain('holdfast failover shop')
+      expect(steps()).toEqual([])
+    })
+  })
+
+  test('beside it, a pair is like any other source', async () => {
+    await stage.play(fakes(), async () => {
+      const input = { source: 'shop', recoveryPoint: POINT, requestedBy: 'ana' }
+      const run = await stage.client.workflow.start('restore', { taskQueue: 'holdfast', workflowId: `beside-${++count}`, args: [input] })
+      await run.result()
+      expect(stage.ran).not.toContain('describeGroup')
+    })
+  })
+})
+
+// Less common cases of migrations and autoVerify. migrate.test.ts has the main paths.
+describe('migrations and autoVerify', () => {
+  const migrate = (input: object = {}) => start('migrate', { schemaVersion: 3, run: 'default', requestedBy: 'ana', ...input })
+  const order = (...names: string[]) => stage.ran.filter((name) => names.includes(name))
+  const fail = async () => {
+    throw refused('PROCESS_FAILED', 'migrate.sh exited with 1: no such column', 'read what the program printed: it is in the message')
+  }
+  const WAY_BACK = ['endMigration', 'liveFingerprint', 'restoreAside', 'swapIn']
+
+  describe('a migration', () => {
+    test('that cannot be undone says so, and how it is done by hand', async () => {
+      await stage.play(sourceFakes({ runMigration: fail, restoreAside: fail }), async () => {
+        const end = await endOf((await migrate()).result())
+        expect(end.code).toBe('MIGRATION_FAILED')
+        expect(end.message).toContain('Restoring orders from')
+        expect(end.next).toBe(`holdfast restore orders ${POINT} --in-place --no-safety-backup`)
+      })
+    })
+
+    test('is run once: a worker that died in the middle of it is no reason to run it again', async () => {
+      let runs = 0
+      const runMigration = async () => {
+        runs += 1
+        throw new Error('the worker died')
+      }
+      await stage.play(sourceFakes({ runMigration }), async () => {
+        expect((await endOf((await migrate()).result())).code).toBe('MIGRATION_FAILED')
+        expect(runs).toBe(1)
+      })
+    })
+
+    test.each([
+      ['has no way back', { planMigration: fail }, 'PROCESS_FAILED'],
+      ['has no recovery point', { dump: fail }, 'PROCESS_FAILED'],
+    ])('that %s is not run', async (_, fakes, code) => {
+      await stage.play(sourceFakes(fakes), async () => {
+        expect((await endOf((await migrate()).result())).code).toBe(code)
+        expect(order('runMigration', ...WAY_BACK)).toEqual([])
+      })
+    })
+
+    test('whose recovery point fails its proof is not run', async () => {
+      const fakes = sourceFakes({
+        resolveSource: async () => ({ driver: 'rocksdb', autoVerify: true }),
+        proveRestore: async ({ source, id, depth }) => ({ ok: false, source, id, depth, failures: ['files'], passed: 0, assertions: 1 }),
+      })
+      await stage.play(fakes, async () => {
+        expect(await endOf((await migrate()).result())).toMatchObject({ code: 'VERIFY_FAILED', object: POINT })
+        expect(order('runMigration', ...WAY_BACK)).toEqual([])
+      })
+    })
+
+    test('that is cancelled is undone, and ends as aborted', async () => {
+      const gate = createGate()
+      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), async () => {
+        const run = await migrate()
+        await gate.reached()
+        await run.cancel()
+        expect((await endOf(run.result())).code).toBe('CancelledFailure')
+        expect(order(...WAY_BACK)).toEqual(WAY_BACK)
+        expect(gate.cancelled).toBe(1)
+        expect(await outcomeOf(run)).toBe('aborted')
+      })
+    })
+
+    test('that a failover pre-empts is stopped and left as it is, and it is said how it is undone', async () => {
+      const gate = createGate()
+      const approvals = { approvals: { count: 0, withinMs: 1 } }
+      await stage.play({ ...sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), ...pairFakes(approvals) }, async () => {
+        const run = await migrate({ source: 'shop' })
+        await gate.reached()
+        const failover = { group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' }
+        await (await start('failover', { ...failover, source: undefined })).result()
+        const end = await endOf(run.result())
+        expect(end).toMatchObject({ code: 'PREEMPTED', next: expect.stringContaining(`holdfast restore shop ${POINT} --in-place`) })
+        expect(end.message).toContain('half-way')
+        expect(gate.cancelled).toBe(1)
+        expect(order(...WAY_BACK)).toEqual([])
+      })
+    })
+
+    test('keeps backups away, which are told who holds the source', async () => {
+      const gate = createGate()
+      await stage.play(sourceFakes({ runMigration: gate.wait(async () => ({ said: '' })) }), async () => {
+        const run = await migrate()
+        await gate.reached()
+        const end = await endOf((await start('backup', {})).result())
+        expect(end.code).toBe('BUSY')
+        expect(end.message).toContain('migration default of orders to 3')
+        gate.open()
+        await run.result()
+      })
+    })
+  })
+
+  describe('a source with autoVerify', () => {
+    const autoVerify = { resolveSource: async () => ({ driver: 'rocksdb', autoVerify: true }) }
+
+    test('has every backup proved to the full, unless another depth was asked for', async () => {
+      await stage.play(sourceFakes(autoVerify), async () => {
+        expect(await (await start('backup', {})).result()).toMatchObject({ proof: { ok: true, depth: 'full' } })
+        expect(await (await start('backup', { verify: 'read' })).result()).toMatchObject({ proof: { ok: true, depth: 'read' } })
+      })
+    })
+
+    test('does not keep a restore waiting for the proof of what it replaces', async () => {
+      await stage.play(sourceFakes(autoVerify), async () => {
+        expect(await (await start('backup', { kind: 'pre_restore' })).result()).not.toHaveProperty('proof')
+      })
+    })
+  })
+
+  test('what is lacking after a swap degrades the restore', async () => {
+    const swapIn = async () => ({ database: 'shop', warnings: ['its program could not be started'] })
+    await stage.play(sourceFakes({ swapIn }), async () => {
+      const run = await start('restore', { recoveryPoint: 'latest', requestedBy: 'ana', target: 'live', confirm: FINGERPRINT })
+      expect(await run.result()).toMatchObject({ outcome: 'degraded', warnings: ['its program could not be started'] })
+    })
   })
 })

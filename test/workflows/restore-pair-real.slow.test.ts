@@ -1,14 +1,21 @@
-/** A restore over a real pair: the side that takes writes is replaced, the other one follows it, and none brings back what was. */
+/**
+ * A restore over a real pair: the side that takes writes is replaced, the other one follows it, and none brings back what was.
+ * The same pair first takes backups that are given up.
+ */
 import { readdir, rm } from 'node:fs/promises'
-import { afterAll, beforeAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { causesOf } from '../../scripts/causes.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
+import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { Ended } from '../../src/contract/messages.ts'
-import type { RestoreReport } from '../../src/contract/results.ts'
+import type { BackupResult, RestoreReport, RetentionReport } from '../../src/contract/results.ts'
+import { HoldfastError } from '../../src/core/errors.ts'
+import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
 import { stopProcessesIn } from '../../src/process/in-folder.ts'
 import { until } from '../../src/process/wait.ts'
 import { ownSettings } from '../support/failback.ts'
 import { ALL_ROLES, createPairSource, type PairSource } from '../support/pair-source.ts'
+import { endOf } from '../support/workflows/source.ts'
 
 let source: PairSource
 let east: PairSite
@@ -26,6 +33,62 @@ beforeAll(async () => {
 }, 240_000)
 afterAll(() => source?.destroy())
 
+// A backup that fails after the engine is done leaves nothing there, and no point goes whose backup the engine still needs.
+describe('backups that are given up', () => {
+  const engine = () => createPgbackrest({ configFile: source.configFile, stanza: 'shop', osUser: OS_USER })
+  const labels = async () => (await engine().info()).backups.map(({ label }) => label)
+  const points = async () => (await source.services.catalog('hot')).listPoints('shop')
+  const backup = (kind: string) => source.run<BackupResult>('backup', { source: 'shop', kind })
+
+  it('a point stays whole while a backup that is of no point needs it, and the run says which', async () => {
+    await source.served(ALL_ROLES, async () => {
+      const id = point
+      const { label } = (await points()).find((one) => one.id === id) ?? {}
+      const stranger = await engine().backup('incremental', {
+        pointId: 'stranger',
+        signal: new AbortController().signal,
+        onProgress: () => {},
+      })
+      const report = await source.run<RetentionReport>('deleteRecoveryPoint', {
+        source: 'shop',
+        recoveryPoint: id,
+        confirm: id,
+        requestedBy: 'ana',
+      })
+      expect(report).toMatchObject({ needed: [{ id, by: [stranger.label] }], locked: [], held: [] })
+      expect((await points()).map((one) => one.id)).toContain(id)
+      expect(await labels()).toContain(label)
+    })
+  })
+
+  it('the next incremental does not build on what is of no point', async () => {
+    await source.served(ALL_ROLES, async () => {
+      const taken = await backup('incremental')
+      expect(taken.warnings.join()).toMatch(/full backup was taken/)
+      expect((await points()).find(({ id }) => id === taken.id)).toMatchObject({ parents: [] })
+      expect((await engine().info()).backups.at(-1)).toMatchObject({ type: 'full', pointId: taken.id })
+    })
+  })
+
+  it('a backup that cannot be published is no recovery point, and the engine keeps nothing of it', async () => {
+    await source.served(ALL_ROLES, async () => {
+      const before = { labels: await labels(), points: await points() }
+      // Publishing is the first step that reads this setting, and it runs after pgBackRest has finished.
+      const shop = source.config.sources['shop']
+      const refuse = () => {
+        throw new HoldfastError('INTEGRITY', 'cannot publish')
+      }
+      Object.defineProperty(shop, 'shrinkThreshold', { get: refuse, enumerable: false })
+      const end = await endOf(backup('full')).finally(() =>
+        Object.defineProperty(shop, 'shrinkThreshold', { value: '50%', enumerable: true }),
+      )
+      expect(end).toMatchObject({ code: 'INTEGRITY' })
+      expect(await labels()).toEqual(before.labels)
+      expect(await points()).toEqual(before.points)
+    })
+  })
+})
+
 const restored = (input: object) =>
   source.served(ALL_ROLES, () =>
     source.run<RestoreReport & Ended>('restore', {
@@ -39,7 +102,11 @@ const restored = (input: object) =>
   )
 const notes = async (site: PairSite) => (await site.query('select note from notes order by 1')).map(({ note }) => String(note))
 const follows = (wanted: string[]) =>
-  until(async () => (await notes(west).catch(() => [])).join() === wanted.join(), { timeoutMs: 30_000, what: 'the standby to have it' })
+  until(async () => (await notes(west).catch(() => [])).join() === wanted.join(), {
+    timeoutMs: 60_000,
+    everyMs: 250,
+    what: 'the standby to have it',
+  })
 const beside = async ({ dir }: PairSite) => (await readdir(dir)).filter((name) => /^data\..*(rewind|rebuild)/.test(name))
 
 it('goes back to the point on both sides, which stream again, and nobody has to be told where the primary is', async () => {

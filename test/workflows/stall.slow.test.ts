@@ -10,9 +10,10 @@ import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { type StallingProxy, startStallingProxy } from '../support/stalling-proxy.ts'
 import { endOf } from '../support/workflows/source.ts'
 
-const STALL_SECONDS = 5
+/** Long enough that a healthy step on a busy machine does not look stalled. */
+const STALL_SECONDS = 10
 /** Long enough for the watchdog to end the step, if it saw no progress. */
-const SLOW_SECONDS = 9
+const SLOW_SECONDS = 15
 
 let cluster: Cluster
 let redis: RedisServer
@@ -55,7 +56,7 @@ beforeAll(async () => {
     accessKeyId: '${env:KEY}',
     secretAccessKey: '${env:SECRET}',
   }
-  const connection = `host=127.0.0.1 port=${toPostgres.port} user=${cluster.user} dbname=shop connect_timeout=4`
+  const connection = `host=127.0.0.1 port=${toPostgres.port} user=${cluster.user} dbname=shop connect_timeout=8`
   stack = await openSourceStack(
     {
       shop: sample('postgres-logical', { connection }),

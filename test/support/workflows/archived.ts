@@ -23,6 +23,8 @@ export interface ArchivedSource {
   copied: ReturnType<typeof catalogOn>
   idsIn(repository: 'cold' | Copies): Promise<string[]>
   take(id: string, more?: Partial<Manifest>): Promise<Manifest>
+  /** Moves the artifacts of these points to GLACIER, without the cost of a retention run. */
+  archive(...ids: string[]): Promise<void>
   /** Class and thaw of each artifact of a point. */
   classes(id: string): Promise<(string | undefined)[]>
   classesIn(repository: 'cold' | 'icy', id: string): Promise<(string | undefined)[]>
@@ -97,6 +99,12 @@ sources: { orders: { driver: files, root: /srv/orders, repository: cold, copies:
       const manifest = manifestOf('orders', id, await Promise.all(parts), { driver: 'files', ...more })
       await catalog.publishManifest(manifest)
       return manifest
+    },
+    async archive(...ids) {
+      for (const id of ids) {
+        const { manifest } = await catalog.readManifest('orders', id)
+        for (const { key } of manifest.artifacts) await store.classes?.moveTo(key, 'GLACIER')
+      }
     },
     classes: (id) => classesIn('cold', id),
     classesIn,

@@ -1,4 +1,4 @@
-/** What verify --unverified passes over and where it stops; test/workflows/verify-unproved.slow.test.ts has the proofs themselves. */
+/** What verify --unverified passes over and where it stops; test/workflows/backup-cases.slow.test.ts has the proofs themselves. */
 import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
