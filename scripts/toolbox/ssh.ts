@@ -88,6 +88,8 @@ interface Settled {
 function configuration({ dir, port, user, hostKey, identityFile }: Settled): string[] {
   return [
     `Port ${port}`,
+    // Keeps sessions from running the user's shell profile, which can cost more than the command.
+    `SetEnv HOME=${dir}`,
     `ListenAddress ${HOST}`,
     `HostKey ${hostKey}`,
     `AuthorizedKeysFile ${identityFile}.pub`,

@@ -8,8 +8,7 @@ import { storeConformance, type StoreUnderTest } from './store.ts'
 
 async function ssh(): Promise<StoreUnderTest> {
   const path = await mkdtemp(join(tmpdir(), 'holdfast-far-'))
-  // With its own HOME, a session does not run the user's shell profile, which can cost more than the command.
-  const { stop, pid: _, ...server } = await startSsh({ settings: [`SetEnv HOME=${path}`] })
+  const { stop, pid: _, ...server } = await startSsh()
   const store = createSshStore({ type: 'ssh', path, ...server })
   return { store, stop: async () => stop().finally(() => rm(path, { recursive: true })) }
 }

@@ -16,8 +16,7 @@ let dir: string
 let server: SshServer
 let root: string
 let path: string
-/** With its own HOME, a session does not run the user's shell profile, which can cost more than the command. */
-const startServer = (port?: number) => startSsh({ dir: join(dir, 'sshd'), settings: [`SetEnv HOME=${dir}`], ...(port && { port }) })
+const startServer = (port?: number) => startSsh({ dir: join(dir, 'sshd'), ...(port && { port }) })
 beforeAll(async () => {
   dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-test-'))
   await mkdir(join(dir, 'sshd'))
