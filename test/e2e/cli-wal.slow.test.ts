@@ -57,7 +57,6 @@ async function onS3(): Promise<Place & { server: S3Server }> {
 
 async function onSsh(): Promise<Place> {
   const root = await reachableFolder('holdfast-ship-')
-  // Bash reads ~/.bashrc for each session, which can cost more than the session itself.
   const { pid: _, stop, ...server } = await startSsh({ dir: join(root, 'etc') })
   const path = join(root, 'store')
   await mkdir(path)
