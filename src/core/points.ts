@@ -38,7 +38,7 @@ export function soundestOf(points: readonly PointSummary[], now = Number.POSITIV
   if (!chosen) return undefined
   const passedOver = sorted
     .slice(0, Math.max(at, 0))
-    .map((point) => `${point.id} is newer, but was not used: ${objectionTo(point, points)}`)
+    .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${objectionTo(point, points)}`)
   const future = sorted.find(isFuture)
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and name a recovery point to be sure`] : []
   return { id: chosen.id, warnings: [...wrongClock, ...passedOver, ...warningsOf(chosen, points)] }
