@@ -64,6 +64,9 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     expect(await prove(driver, manifest)).toEqual([])
     const { ETag } = await shop.client.send(new HeadObjectCommand({ Bucket: DR, Key: 'copies/big.bin' }))
     expect(ETag).toMatch(/-3"$/)
+    // The ETag of a multipart copy differs from that of its source, which must not count as a change.
+    await incremental(driver, manifest)
+    expect((await versionsOf('copies/big.bin')).versions).toBe(1)
     const options = { dir: join(shop.scratchRoot, 'beside'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
     expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('a shop')
@@ -124,8 +127,8 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
 describe('copies', () => {
   let driver: SourceDriver
   beforeEach(async () => {
-    // More objects than a verification samples.
-    bench = await openBench(20)
+    // Twice as many objects as a verification samples, so that it skips some.
+    bench = await openBench(40)
     shop = bench.shop
     await shop.createBucket(DR)
     await versioned(DR)
@@ -137,7 +140,7 @@ describe('copies', () => {
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     const holds = [
       { name: 'readme', key: 'readme.txt', text: 'a shop' },
-      { name: 'many', prefix: 'photos/', atLeast: 21 },
+      { name: 'many', prefix: 'photos/', atLeast: 41 },
     ]
     await put(shop.client, 'readme.txt', { body: 'a ship' }, DR)
     expect(await prove(driver, manifest, 'restore', holds)).toEqual([])

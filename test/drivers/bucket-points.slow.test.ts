@@ -210,7 +210,8 @@ describe('a restore to another place', () => {
     const confirm = (await driver.live?.fingerprint()) ?? ''
     const swap = (context = contextFor()) =>
       driver.live?.swap(manifest, confirm, undefined, { context, source: bench.source(), ...bench.place('swap', { into: 'other' }) })
-    await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 5))).rejects.toMatchObject({
+    // Eight uploads run at once, so the ninth starts only after one has finished.
+    await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
     })
     expect((await keysOf(shop.client, 'other')).length).toBeGreaterThan(0)

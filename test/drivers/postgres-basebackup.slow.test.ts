@@ -77,6 +77,8 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
     expect(full.warnings).toEqual([])
     const archive = join(source.store, 'holdfast/wal/v1/shop')
     expect(await readdir(archive)).not.toEqual([])
+    // A running wal-push would create the folder again.
+    await expect.poll(() => source.cluster.query("select name from pg_ls_archive_statusdir() where name like '%.ready'")).toEqual([])
     await rename(archive, `${archive}-away`)
     const assertions = await proved(source, full).finally(() => rename(`${archive}-away`, archive))
     expect(failures(assertions)).toEqual([])

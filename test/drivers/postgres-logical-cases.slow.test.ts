@@ -12,6 +12,7 @@ import { largeObjectsOf } from '../../src/drivers/postgres-common/large-objects.
 import { withReaders } from '../../src/drivers/postgres-common/readers.ts'
 import { runName } from '../../src/drivers/postgres-logical/capture.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
+import { patientEnvironment } from '../../src/drivers/postgres-common/session.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
@@ -404,6 +405,9 @@ it.skipIf(!lookUp('postgres-17'))('timeouts that a database sets for its applica
   for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
   const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
   expect(rows).toEqual([{ timeouts: '0 0' }])
+  const env = await withClient(newer.connection('hurried'), {}, (client) => patientEnvironment(client, newer.connection('hurried')))
+  const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
+  expect(psql.stdout).toBe('0 0\n')
 
   const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
   const manifest = await takePoint(driver, repository, nextRequest())

@@ -176,12 +176,17 @@ it.each([
   expect(await outcome).toMatchObject(error)
 })
 
-it('a temp_file_limit that a database sets for its applications ends no restore', async () => {
+it('the temp_file_limit and idle_session_timeout of a database do not apply to its restore', async () => {
   await createDatabase(
     'limited',
     `create table t as select n as a from generate_series(1, 50000) n;
      create function spills() returns int language sql immutable set work_mem = '64kB' as 'select count(*)::int from generate_series(1, 50000)';
      create table k (n int check (n < spills())); insert into k values (1); create materialized view v as select spills();
+     create function checks_timeout(n int) returns int language plpgsql immutable as $$ begin
+       if current_query() ~ 'CREATE INDEX' and current_setting('idle_session_timeout') <> '0' then raise 'the timeout is on'; end if;
+       return n; end $$;
+     create index on k (checks_timeout(n));
+     alter database limited set idle_session_timeout = '1h';
      alter database limited set temp_file_limit = '64kB'`,
   )
   const { assertions, warnings, rows } = await roundTrip(driverOf({}, cluster.connection('limited')), 'table public.v')

@@ -266,6 +266,15 @@ it('the README opens a point with stock tools, and every file is what the point 
   }
 })
 
+it('a cluster of one node passes the preflight, and can be backed up online and with paused writes', async () => {
+  const single = await openClusterSource({ nodes: 1 })
+  onTestFinished(() => single.remove())
+  await fill(single.cluster)
+  const alone = await single.driver()
+  expect((await alone.preflight(contextFor())).findings.filter(({ ok, required }) => required && !ok)).toEqual([])
+  for (const request of [nextRequest(), cold()]) expect((await takePoint(alone, repository, request)).artifacts).not.toEqual([])
+})
+
 it('files are reached through the shell of each node, as over ssh', async () => {
   const log = join(scratch, 'ssh.log')
   // One word for the whole line, as ssh gives it to the shell of the other side.

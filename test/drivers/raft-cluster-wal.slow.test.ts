@@ -207,6 +207,11 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     await expect(named.plan?.({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
+  it('is named in the manifest of a backup', async () => {
+    const taken = await takePoint(await source.driver({ wal: { archive: 'shop' } }), repository, nextRequest())
+    expect(taken.inventory?.['wal']).toEqual({ archive: 'shop' })
+  })
+
   it('is reached by the copy of a point and the copy of the log, and what came after the copying is refused', async () => {
     const dir = join(root, 'copies')
     for (const folder of ['hot', 'dr', 'scratch']) await mkdir(join(dir, folder), { recursive: true })

@@ -131,7 +131,12 @@ it.each([
   await runAsPostgres(archiveCommand(place.config), kept)
   await answer(on('wal-push', ARCHIVE, join(dir, old)))
   expect(await answer(on('wal-prune', ARCHIVE, kept))).toMatchObject({ files: 1, last: old })
+  const label = join(place.root, `${kept}.00000028.backup`)
+  await writeFile(label, 'LABEL: test\n')
+  await answer(on('wal-push', ARCHIVE, label))
   expect(await answer(on('wal-list', ARCHIVE))).toMatchObject({
+    segmentBytes: 16 * MIB,
+    others: 1,
     gaps: [],
     unrecorded: 0,
     timelines: [{ timeline: 1, first: kept, last: kept }],

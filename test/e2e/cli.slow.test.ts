@@ -274,6 +274,11 @@ describe('points', { timeout: 300_000 }, () => {
     await expect(withClient(restored.connection, {}, async () => {})).rejects.toThrow()
   })
 
+  it('a complete restore to a new instance exits with 0', async () => {
+    const { instance } = await ask<{ instance: string }>(0, 'restore', LOGICAL, first())
+    await ask(0, 'discard', LOGICAL, instance)
+  })
+
   it('released, it is deleted', async () => {
     await ask(0, 'hold', LOGICAL, second(), '--release', '--reason', 'closed')
     await ask(0, 'delete', LOGICAL, second(), '--confirm', second())

@@ -81,7 +81,6 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
     expect(await cli('backup', 'remote')).toMatchObject({ code: 0 })
     await s3.stop()
     s3 = await startS3({ ...s3Options, isReadOnly: true })
-    expect(await cli('verify', 'remote')).toMatchObject(notRecorded(/denied/))
     await expectRecoveryWithoutWrites('remote', /denied/i, 4)
   })
 
@@ -91,8 +90,9 @@ describe.skipIf(process.getuid?.() !== 0)('a worker without CAP_SYS_PTRACE', () 
     return { code: 3, output: expect.stringMatching(warning) }
   }
 
-  /** A restore in place verifies and succeeds with a warning that matches `cause`. Without --no-safety-backup, it exits with `exitCode`. */
+  /** Verification and restore succeed with a warning that matches `cause`. Without --no-safety-backup, the restore exits with `exitCode`. */
   async function expectRecoveryWithoutWrites(source: string, cause: RegExp, exitCode: number): Promise<void> {
+    expect(await cli('verify', source)).toMatchObject(notRecorded(cause))
     await query('update public.orders set n = 8')
     const confirm = /--confirm '?([^\s']+)/.exec((await cli('restore', source, '--in-place')).output)?.[1] ?? ''
     const inPlace = ['restore', source, '--in-place', '--confirm', confirm]
