@@ -3,7 +3,7 @@ import { spawnSync } from 'node:child_process'
 import { mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { connect } from '../support/session.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { RestoreTarget } from '../../src/drivers/driver.ts'
@@ -11,7 +11,7 @@ import { postgresFolder } from '../../scripts/toolbox/postgres.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { backrestPids, createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
+import { backrestPids, createPhysicalSource, inCopy, pauseArchiver, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 let source: PhysicalSource
 let first: Manifest
@@ -36,18 +36,6 @@ const archived = async () => (await engine().archive()).segments.map(({ wal }) =
 const failures = (assertions: { ok: boolean; name: string }[]) => assertions.filter(({ ok }) => !ok).map(({ name }) => name)
 
 const backrestSessions = () => source.cluster.query(`select 1 from pg_stat_activity where application_name like 'pgBackRest%'`)
-
-/** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
-async function pauseArchiver(): Promise<() => void> {
-  // No segment of an earlier test may still wait.
-  await source.driver.switchWal()
-  const [archiver] = await source.cluster.query(`select pid from pg_stat_activity where backend_type = 'archiver'`)
-  const pid = Number(archiver?.pid)
-  process.kill(pid, 'SIGSTOP')
-  const resume = () => void process.kill(pid, 'SIGCONT')
-  onTestFinished(resume)
-  return resume
-}
 
 /** Resolves once a backup holds its lock and has ended a WAL segment, which the paused archiver does not archive. */
 async function untilBackupIsUnderWay(): Promise<void> {
@@ -85,7 +73,7 @@ describe('taking', () => {
   })
 
   test('a pgbackrest killed midway leaves no lock and no backup; the retry of the point leaves exactly one', async () => {
-    const resume = await pauseArchiver()
+    const resume = await pauseArchiver(source)
     const killed = source.take('killed', 'full')
     const refused = expect(killed).rejects.toMatchObject({ name: 'HoldfastError' })
     await untilBackupIsUnderWay()
@@ -108,7 +96,7 @@ describe('taking', () => {
   })
 
   test('a backup that is cancelled leaves no process, no lock and no backup mode', async () => {
-    await pauseArchiver()
+    await pauseArchiver(source)
     const cancel = new AbortController()
     const cancelled = source.take('cancelled', 'full', { signal: cancel.signal })
     const refused = expect(cancelled).rejects.toMatchObject({ code: 'CANCELLED' })
@@ -147,7 +135,7 @@ describe('taking', () => {
   })
 
   test('two backups at once: the second is told who is in the way', async () => {
-    const resume = await pauseArchiver()
+    const resume = await pauseArchiver(source)
     const running = source.take('running', 'differential')
     await untilBackupIsUnderWay()
     expect((await engine().info()).busy).toBe(true)

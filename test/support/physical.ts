@@ -2,6 +2,7 @@
 import { readdirSync, readFileSync } from 'node:fs'
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { onTestFinished } from 'vitest'
 import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
@@ -217,4 +218,16 @@ function commandLineOf(pid: string): string {
   } catch {
     return ''
   }
+}
+
+/** Pauses the archiver, so that no backup can finish. Returns the function that resumes it; the end of the test does so too. */
+export async function pauseArchiver(source: PhysicalSource): Promise<() => void> {
+  // No segment of an earlier test may still wait.
+  await source.driver.switchWal()
+  const [archiver] = await source.cluster.query(`select pid from pg_stat_activity where backend_type = 'archiver'`)
+  const pid = Number(archiver?.pid)
+  process.kill(pid, 'SIGSTOP')
+  const resume = () => void process.kill(pid, 'SIGCONT')
+  onTestFinished(resume)
+  return resume
 }
