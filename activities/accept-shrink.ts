@@ -6,13 +6,13 @@ import type { Hold } from '../src/core/records.ts'
 import { acceptShrinkCommand, describeShrink, findSecondShrink, findShrinkHold, findUnacceptedShrink } from '../src/core/shrink.ts'
 
 /**
- * Accepts the shrink that holds the recovery point `id`. Idempotent for the same `at`.
+ * Accepts the shrink (a sudden drop in the size of a source) that put the recovery point `id` on hold. Idempotent for the same `at`.
  *
  * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
  *
  * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
  * @throws NOT_FOUND if no unaccepted shrink holds that recovery point.
- * @throws CONFIRM_MISMATCH if the source shrank again since, and `id` is not the recovery point before that second loss.
+ * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second loss.
  */
 export async function acceptShrink(
   catalog: Catalog,

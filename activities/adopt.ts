@@ -1,4 +1,4 @@
-/** Backups that were taken without Holdfast: looked for, and each stored or referenced as a point that its run publishes. */
+/** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Adoption, FoundBackup, FoundBackups } from '../src/drivers/driver.ts'
@@ -7,18 +7,20 @@ import { createCapture, type Place } from './capture.ts'
 import { withProgress } from './context.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 
-/** So many in one run: a history has an end. */
+/** Limit per run, which bounds the size of the workflow history. */
 const MOST = 200
-/** What was left alone and is named. */
+/** Maximum number of skipped entries that the result lists. */
 const MOST_LEFT = 50
 
+/** The backups that an import found. `leftCount` and `brokenCount` are totals, even if the list `left` is truncated. */
 export interface Found extends FoundBackups {
-  /** Backups for the next run. */
+  /** Number of backups that exceed the limit and wait for the next run. */
   more: number
   leftCount: number
   brokenCount: number
 }
 
+/** Creates the activities of the import workflow. */
 export function createAdoptActivities(services: Services) {
   const { stageWith, labelsOfStanza } = createCapture(services)
 
@@ -31,7 +33,10 @@ export function createAdoptActivities(services: Services) {
     })
   }
 
-  /** Origins of what is a point already: of an engine's backups their labels, also those of other sources, and those of this one. */
+  /**
+   * Lists the backups that already have a recovery point. `known` has the origins of imported backups and the labels of all sources that
+   * share the stanza. `own` has the labels of this source only.
+   */
   const knownOf = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
     const { catalog } = await openSource(services, source)
     const points = await catalog.listPoints(source)
@@ -43,19 +48,19 @@ export function createAdoptActivities(services: Services) {
     }
   }
 
-  /** What only references an engine's backup takes no room. */
+  /** Checks the quota. A recovery point that only references a pgBackRest backup uses no space in the repository. */
   const requireRoom = async (source: string, { kind, sizeBytes: estimateBytes }: FoundBackup): Promise<void> => {
     if (!('stanza' in sourceOf(services.config, source))) await crowdedBy(services, { source, kind, estimateBytes })
   }
 
   return {
-    /** Changes nothing, however much it reads. */
+    /** Scans the given locations for backups to import. Read-only. */
     async findBackups({ source, from }: { source: string; from: string[] }): Promise<Found> {
       return withProgress(async (context) => {
         const adoption = await adoptionOf(source, context.host)
         const { known, own } = await knownOf(source)
         const { backups, already, left } = await adoption.find(context, from, known, own)
-        // What is broken comes first: the list is cut.
+        // Broken backups come first, so that they survive the truncation.
         const named = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MOST_LEFT)
         return {
           backups: backups.slice(0, MOST),
@@ -68,7 +73,11 @@ export function createAdoptActivities(services: Services) {
       })
     },
 
-    /** Staged like a capture, with the times of when it was taken. Throws REPOSITORY_FULL. */
+    /**
+     * Stages one backup like a new capture, but with its original timestamps.
+     *
+     * @throws REPOSITORY_FULL if it would exceed the quota.
+     */
     async adoptBackup({ source, id, backup }: Place & { backup: FoundBackup }) {
       return withProgress(async (context) => {
         const adoption = await adoptionOf(source, context.host)
@@ -84,4 +93,5 @@ export function createAdoptActivities(services: Services) {
     },
   }
 }
+/** The activities of the import workflow. */
 export type AdoptActivities = ReturnType<typeof createAdoptActivities>

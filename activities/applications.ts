@@ -1,4 +1,4 @@
-/** Stopping and starting what stands around a source, and having its projections built anew. */
+/** Activities that stop and start the dependent applications of a source and rebuild its projections. */
 import { named } from '../src/config/named.ts'
 import type { Config } from '../src/config/schema.ts'
 import { type Application, type ApplicationState, openApplication } from '../src/applications/application.ts'
@@ -7,22 +7,26 @@ import { resolveSecret } from '../src/config/secrets.ts'
 import { withProgress } from './context.ts'
 import { type Services, sourceOf } from './services.ts'
 
-/** A name and where its commands run. */
+/** An application or projection, with the host that runs its commands. Without `host`, any data worker runs them. */
 export interface Around {
   name: string
   host?: string
 }
 
+/** The applications to stop during a restore in place, and the projections to rebuild afterwards. */
 export interface Surroundings {
   applications: Around[]
-  /** After the applications are back: they serve its API. */
+  /** Rebuilt after the applications have restarted, because the applications serve the rebuild API. */
   projections: Around[]
 }
 
+/** Creates the activities that control dependent applications and projections. */
 export function createApplicationActivities(services: Services) {
   const { config } = services
   return {
-    /** Recorded before anything is stopped: a second try would find it stopped. */
+    /**
+     * Returns the state to restore later. This is a separate activity, because a retried stop would see the application as already stopped.
+     */
     async inspectApplication({ application }: { application: string }): Promise<ApplicationState> {
       return withProgress(({ signal }) => openOne(config, application).inspect(signal))
     },
@@ -56,9 +60,10 @@ export function createApplicationActivities(services: Services) {
     },
   }
 }
+/** The activities that control dependent applications and projections. */
 export type ApplicationActivities = ReturnType<typeof createApplicationActivities>
 
-/** What is stopped while the source is replaced, and built anew afterwards; undefined where there is nothing. */
+/** Returns the dependent applications and projections of a source, or undefined if it has none. */
 export function surroundingsOf(config: Config, source: string): Surroundings | undefined {
   const { applications, projections } = sourceOf(config, source)
   if (applications.length === 0 && projections.length === 0) return undefined

@@ -1,4 +1,4 @@
-/** WAL that no moment of the recoverable window and no point needs: how much that is, and its going. */
+/** Prunes the WAL that no recovery point, recovery window or replica needs, in pgBackRest archives and in `holdfast wal-push` archives. */
 import { parseKey } from '../src/catalog/keys.ts'
 import type { SourceConfig } from '../src/config/schema.ts'
 import type { ArchiveExpiry } from '../src/contract/results.ts'
@@ -13,18 +13,22 @@ import { repositoryOf, type Services, sourceOf } from './services.ts'
 
 export interface ArchiveRequest {
   source: string
-  /** Ids that go, which a dry run leaves where they are. */
+  /** Ids of the recovery points that retention deletes. In a dry run they still exist, and are treated as deleted. */
   leaving: string[]
   dryRun: boolean
 }
 
-/** The span of which every moment stays recoverable, for a source that has one. */
+/** Returns the source's point-in-time recovery window, a duration such as `7d`, if it has one. */
 export const windowOf = (source: SourceConfig): string | undefined => ('pitrWindow' in source ? source.pitrWindow : undefined)
 
+/** Creates the activity that prunes a pgBackRest WAL archive. */
 export function createArchiveExpiry(services: Services) {
   const { config } = services
   return {
-    /** Nothing goes where a proof failed, the source does not answer, or its WAL does not reach the archive: why is in the result. */
+    /**
+     * Prunes nothing if a verification failed, the source is unreachable or WAL archiving is broken. The result then has the reason in
+     * `left`.
+     */
     async expireArchive({ source, leaving, dryRun }: ArchiveRequest): Promise<ArchiveExpiry> {
       return withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
@@ -46,33 +50,36 @@ export function createArchiveExpiry(services: Services) {
   }
 }
 
+/** A recovery point and its health. `sound`: nothing speaks against restoring it. `failed`: it has an unresolved verification failure. */
 export interface Point {
   manifest: Manifest
   sound: boolean
   failed: boolean
 }
 
-/** Sources with the same stanza have one archive: what a point of any of them needs stays. */
+/** Lists the sources with the same pgBackRest stanza. They share one archive, so the recovery points of all of them count. */
 function sharingArchive(sources: Record<string, SourceConfig>, name: string): string[] {
   const stanza = (source: SourceConfig | undefined) => (source && 'stanza' in source ? source.stanza : undefined)
   return Object.keys(sources).filter((other) => stanza(sources[other]) !== undefined && stanza(sources[other]) === stanza(sources[name]))
 }
 
+/** The recovery points that decide which WAL must be kept. */
 export interface Known {
   points: Point[]
-  /** Manifests that stand there and cannot be trusted: what they would need nobody can say. */
+  /** Keys of manifests that cannot be trusted. Their WAL requirements are unknown. */
   untrusted: string[]
 }
 
+/** Concatenates the inventories of several sources or repositories. */
 export const together = (all: readonly Known[]): Known => ({
   points: all.flatMap(({ points }) => points),
   untrusted: all.flatMap(({ untrusted }) => untrusted),
 })
 
-/** In its own repository, or in another one that has copies of them. */
+/** Reads the recovery points of a source from its own repository, or from the replica `repository`. */
 export async function knownOf(services: Services, source: string, repository?: string): Promise<Known> {
   const catalog = await services.catalog(repositoryOf(services.config, source, repository))
-  // An empty mount point lists no recovery points, so all WAL, which may be stored elsewhere, would look unneeded.
+  // An empty mount point lists no recovery points. All WAL, which may be in another repository, would then seem unneeded.
   await catalog.checkRepositoryId()
   const { points, problems } = await catalog.survey(source)
   const failed = standingFailures(points).map(({ id }) => id)
@@ -84,7 +91,7 @@ export async function knownOf(services: Services, source: string, repository?: s
   return { points: found, untrusted: problems.map(({ key }) => key).filter((key) => parseKey(key)?.kind === 'manifest') }
 }
 
-/** Why now is no time to take WAL away: while anything is wrong, more of it may be needed than anybody thought. */
+/** Returns the reason why WAL must not be pruned now, or undefined. During a fault, a recovery may need more WAL than planned. */
 export async function unfitness(
   services: Services,
   source: string,

@@ -10,14 +10,15 @@ import { foldersOf } from '../src/failover/database/rebuild-folders.ts'
 import type { Site } from '../src/failover/database/site.ts'
 import type { ArchiveGet } from '../src/failover/database/wal-files.ts'
 
+/** The pgBackRest commands that write and read the WAL archive of a failover group on one site. */
 export interface PairArchive {
   push: ArchivePush
   get: ArchiveGet
-  /** The restore_command of a rewind, which happens beside the data directory: `%f` and `%p` are PostgreSQL's. */
+  /** The `restore_command` for a rewind, which runs in a directory next to the data directory. PostgreSQL expands `%f` and `%p`. */
   restoreCommand: string
 }
 
-/** Undefined where the pair has no archive: then only what streams is known. */
+/** Builds the archive commands from the group's `postgres-physical` source. Returns undefined if the group has no such source. */
 export function archiveOf(config: Config, group: FailoverGroupConfig, site: Site): PairArchive | undefined {
   const source = group.source ? config.sources[group.source] : undefined
   if (source?.driver !== 'postgres-physical') return undefined
@@ -35,7 +36,8 @@ export function archiveOf(config: Config, group: FailoverGroupConfig, site: Site
     push: ({ path, pgPath }) => command([`--pg1-path=${pgPath}`, 'archive-push', path]),
     async get(segment, into) {
       if (user) await giveTo(user, dirname(into))
-      // 1 is pgBackRest's word for "the archive has none". A fenced site has no control file where pgBackRest looks for it.
+      // pgBackRest exits with 1 if the archive lacks the segment. It also needs the control file, which a fenced site does not have in the
+      // usual location.
       const { exitCode } = await withControlView(site, (pgPath) =>
         run(command([`--pg1-path=${pgPath}`, 'archive-get', segment, into]), {
           accept: [0, 1],

@@ -1,4 +1,4 @@
-/** The steps of a backup. Each may run twice, and a try that Temporal gave up may still be running. */
+/** Activities that take a backup: preflight, capture and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
 import { copiesOf } from '../src/config/copies.ts'
 import { type Config, isCluster, type SourceConfig } from '../src/config/schema.ts'
@@ -20,28 +20,32 @@ import { openSource, type Services, sourceOf } from './services.ts'
 export interface ToResolve {
   source: string
   repositoryOnly?: boolean
-  /** For a restore over it, which an outage of a pair does not keep from beginning. */
+  /** Resolves the host for a restore in place, which must also work while a failover group has no primary. */
   live?: boolean
 }
 
+/** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface Resolved {
   driver: string
   host?: string
-  /** The failover group of which it is a side. */
+  /** The failover group that the source belongs to. Set only for a restore in place. */
   pair?: string
+  /** True if the driver first writes a snapshot, which a separate activity uploads. */
   staged?: boolean
   autoVerify?: boolean
+  /** The repositories to replicate to after each backup. */
   copies?: string[]
 }
 
+/** Creates the activities of the backup workflow. */
 export function createBackupActivities(services: Services) {
   const { config } = services
   const { capture, labelsOfStanza } = createCapture(services)
   const open = (source: string) => openSource(services, source)
   return {
     /**
-     * Where the steps of this source run now: of a pair's source on the host of the present primary. What needs only the
-     * repository has a host also while no side takes writes, or both do.
+     * Returns the host that currently runs the activities of a source. In a failover group, this is the host of the primary. With
+     * `repositoryOnly`, a host is also returned if no site or both sites accept writes.
      */
     async resolveSource({ source, repositoryOnly, live }: ToResolve): Promise<Resolved> {
       const configured = sourceOf(config, source)
@@ -59,7 +63,12 @@ export function createBackupActivities(services: Services) {
       }
     },
 
-    /** Nothing where it may begin now and take its time. */
+    /**
+     * Evaluates the backup windows at the ISO time `at`. Returns `opensAt` if the backup must wait, `closesAt` if it has a deadline, and
+     * otherwise an empty object.
+     *
+     * @throws WINDOW_CLOSED if no window opens within eight days.
+     */
     async windowOf({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
       const { windows } = sourceOf(config, source)
       if (!windows) return {}
@@ -74,14 +83,19 @@ export function createBackupActivities(services: Services) {
       })
     },
 
-    /** The same run gets the same id again. */
+    /** Reserves a recovery point id. Idempotent: the same run gets the same id. */
     async reserveId({ source, kind, at }: { source: string; kind: PointKind; at: string }): Promise<{ id: string }> {
       const owner = Context.current().info.workflowExecution?.runId
       const { catalog } = await open(source)
       return { id: await catalog.reserveId(source, kind, new Date(at), owner) }
     },
 
-    /** `warnings` and `crowded` degrade the run; `notes` do not. Throws SOURCE_UNFIT, REPOSITORY_FULL. */
+    /**
+     * Checks the source and the quota. `warnings` and `crowded` make the outcome degraded; `notes` do not.
+     *
+     * @throws SOURCE_UNFIT if a required check fails.
+     * @throws REPOSITORY_FULL if the backup would exceed the quota.
+     */
     async preflight({ source, kind = 'manual' }: { source: string; kind?: PointKind }) {
       return withProgress(async (context) => {
         const found = await (await services.driver(source)).preflight(context)
@@ -103,7 +117,7 @@ export function createBackupActivities(services: Services) {
       })
     },
 
-    /** For an engine that leaves a file or a snapshot: has it made. The same id finds its own again. */
+    /** Has the engine write a snapshot or dump file. A retry with the same id finds the existing snapshot. */
     async snapshot({ source, id, kind }: Place & { kind: PointKind }): Promise<{ snapshot: Snapshot }> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
@@ -116,17 +130,17 @@ export function createBackupActivities(services: Services) {
       await withProgress(async (context) => (await services.driver(source)).removeSnapshot?.(context, id))
     },
 
-    /** Capture and upload in one pass: an engine that streams would otherwise need a temporary copy. */
+    /** Captures and uploads in one pass, so that a streaming engine needs no temporary file. */
     async dump(input: Capture) {
       return capture(input)
     },
 
-    /** Uploads what the engine has left. */
+    /** Uploads the result of `snapshot`. */
     async upload(input: Capture & { snapshot: Snapshot }) {
       return capture(input)
     },
 
-    /** Undoes in the engine's repository what of a point was not published. */
+    /** Removes an unpublished backup from the engine's own repository. */
     async discardCapture({ source, id }: Place): Promise<void> {
       await withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
@@ -137,7 +151,7 @@ export function createBackupActivities(services: Services) {
 
     ...createPublishActivities(services),
 
-    /** For schedules that look often: nothing is recorded where nothing is due. */
+    /** Asks the driver whether a backup is due. Writes no record, because schedules call it often. */
     async isDue({ source }: { source: string }): Promise<Due> {
       return withProgress(async (context) => {
         const { catalog } = await open(source)
@@ -152,7 +166,7 @@ export function createBackupActivities(services: Services) {
       const driver = await services.driver(source)
       if (!driver.switchWal) throw withoutArchive(config, source)
       const pair = groupOfSource(config, source)
-      // A row of a known time in the WAL that is shipped now: a failover reads it to bound what was lost.
+      // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
       if (pair?.[1].database.canary) {
         const primary = await siteOf(pair[1], await primarySite(pair[1]))
         await writeCanary(primary, { epoch: 0, note: 'wal switch' })
@@ -168,13 +182,18 @@ const failedChecks = ({ findings }: Preflight, report?: 'note'): string[] =>
     .filter((finding) => !finding.ok && finding.report === report)
     .map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
 
-/** Those with a schedule of their own are not made after each backup. */
+/** Lists the replica repositories to update after each backup, which are those without their own schedule. */
 function copiesAfterBackup(source: SourceConfig): { copies?: string[] } {
   const copies = copiesOf(source).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
   return copies.length > 0 ? { copies } : {}
 }
 
-/** Throws REPOSITORY_FULL. Only a repository with a limit is asked for all its points. */
+/**
+ * Checks a planned backup against the repository's size limit, if it has one.
+ *
+ * @returns A warning if the repository is nearly full.
+ * @throws REPOSITORY_FULL if the backup is refused.
+ */
 export async function crowdedBy(services: Services, wanted: Wanted): Promise<string | undefined> {
   const { repository } = sourceOf(services.config, wanted.source)
   const limit = services.config.repositories[repository]?.limit
@@ -191,4 +210,5 @@ function withoutArchive(config: Config, source: string): HoldfastError {
   })
 }
 
+/** The activities of the backup workflow. */
 export type BackupActivities = ReturnType<typeof createBackupActivities>

@@ -14,24 +14,26 @@ import { type RunningContext, withProgress } from './context.ts'
 import { turnOf } from './long-steps.ts'
 import { openSource, type Services, sourceOf } from './services.ts'
 
+/** Identifies a recovery point, which may not be published yet. */
 export interface Place {
   source: string
   id: string
 }
 export interface Capture extends Place {
   kind: PointKind
-  /** Versions of the server and the tools, as the preflight found them. */
+  /** Versions of the server and the tools, from the preflight. */
   versions: Record<string, string>
 }
 
+/** Creates the helpers that store the data of a recovery point, shared by backup and import. */
 export function createCapture(services: Services) {
   const { config } = services
   const open = (source: string) => openSource(services, source)
-  /** Only an engine with a repository of its own gives its backups labels. */
+  /** Lists the pgBackRest labels of a source's recovery points. Other engines have no labels. */
   const labelsOf = async (source: string): Promise<string[]> =>
     'stanza' in sourceOf(config, source) ? (await (await open(source)).catalog.listPoints(source)).flatMap(({ label }) => label ?? []) : []
 
-  /** Of every source that shares the engine's repository: their ids are times, and may be the same. */
+  /** Lists the labels of all sources that share the stanza. Ids are timestamps, so two of these sources may use the same id. */
   const labelsOfStanza = async (name: string): Promise<string[]> => {
     const one = sourceOf(config, name)
     const shares = (other: SourceConfig) => 'stanza' in one && 'stanza' in other && other.stanza === one.stanza
@@ -39,7 +41,10 @@ export function createCapture(services: Services) {
     return (await Promise.all(sharing.map(labelsOf))).flat()
   }
 
-  /** After the last write of a try: where its run has given the point up meanwhile, nobody else would remove it. */
+  /**
+   * Removes the engine's backup and snapshot if the workflow has abandoned the recovery point. Must run after the attempt's last write,
+   * because the workflow's own cleanup may already be over.
+   */
   const forsake = async (context: RunningContext, source: string, id: string): Promise<void> => {
     const { store, catalog } = await open(source)
     if ((await store.head(reservationKey(source, id))) || (await catalog.hasManifest(source, id))) return
@@ -47,7 +52,7 @@ export function createCapture(services: Services) {
     if (isStaged(sourceOf(config, source).driver)) await (await services.driver(source)).removeSnapshot?.(context, id)
   }
 
-  /** Lets `take` store what becomes the point, in its turn, and keeps what it found for whoever publishes. */
+  /** Runs `take` within the repository's concurrency limit, and stores its result as the staging record that `publish` reads. */
   const stageWith = async (context: RunningContext, { source, id }: Place, take: (sink: ArtifactSink) => Promise<Staged>) => {
     const { store, catalog } = await open(source)
     const { attempt } = context
@@ -73,7 +78,7 @@ export function createCapture(services: Services) {
         context.onProgress({ phase: `waiting for other backups to the repository ${configured.repository}`, behind })
       return turns.run(whole, { ...turnOf(Context.current()), onWait })
     }
-    // A try that was frozen may come here long after its run has ended: then what it wrote goes again.
+    // A stale attempt may get here long after its workflow has ended. It must then delete its own data.
     const { captured, digest } = await inTurn().catch(async (error: unknown) => {
       await catalog.settle(source, id).catch(() => {})
       await forsake(context, source, id).catch(() => {})

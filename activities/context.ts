@@ -1,4 +1,4 @@
-/** The bridge between an activity and a driver, which knows no Temporal: cancellation in, progress out as heartbeats. */
+/** Connects an activity to a driver, which is independent of Temporal: cancellation, heartbeats, progress and checkpoints. */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { Context } from '@temporalio/activity'
 import { hostOfQueue } from '../src/contract/vocabulary.ts'
@@ -8,30 +8,31 @@ import { currentWatchdog } from '../src/process/watchdog.ts'
 import { beating, keepCheckpoint, keptCheckpoint, reportProgress } from './heartbeat.ts'
 import { requireCurrent } from './straggler.ts'
 
+/** The context of one activity attempt. */
 export interface RunningContext extends DriverContext {
   readonly attempt: number
   readonly workflowId: string
   readonly runId: string
-  /** The host whose queue brought it here: what it leaves is there, and nowhere else. */
+  /** The host of this activity's task queue, which has any files that the activity creates. Undefined on a shared queue. */
   readonly host: string | undefined
-  /** What an earlier try of this run kept. */
+  /** The checkpoint that an earlier attempt of this activity saved. */
   readonly checkpoint: Artifact | undefined
-  /** For the next try, should this one not end. */
+  /** Saves a checkpoint from which the next attempt can resume. */
   keep(checkpoint: Artifact): void
-  /** Throws CANCELLED where Temporal no longer waits for this try: asked right before what must not happen twice. */
+  /** Throws CANCELLED if this attempt is stale. Call it right before an action that must not happen twice. */
   requireCurrent(): Promise<void>
 }
 
-/** The host whose queue brought this activity here. */
+/** Returns the host of the current activity's task queue, or undefined on a shared queue. */
 export const hostHere = (): string | undefined => hostOfQueue(Context.current().info.taskQueue)
 
-/** Runs `body` with what a driver needs; its latest progress goes with the heartbeats. */
+/** Runs `body` with the context that drivers need, and sends its latest progress with each heartbeat. */
 export async function withProgress<T>(body: (context: RunningContext) => Promise<T>): Promise<T> {
   const activity = Context.current()
   const watchdog = currentWatchdog()
   const context: RunningContext = {
     signal: watchdog ? AbortSignal.any([activity.cancellationSignal, watchdog.signal]) : activity.cancellationSignal,
-    // Bound, because a callback of a shared socket runs in the async context of whoever opened the socket.
+    // Bound, because a callback of a shared socket runs in the async context of the code that opened the socket.
     onProgress: AsyncLocalStorage.bind((progress: Progress) => reportProgress(activity, progress)),
     attempt: activity.info.attempt,
     workflowId: activity.info.workflowExecution?.workflowId ?? '',

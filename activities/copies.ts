@@ -1,4 +1,4 @@
-/** Copies of recovery points in other repositories of the configuration. */
+/** Activities that replicate recovery points and their WAL to other repositories. */
 import type { Copied } from '../src/catalog/copy.ts'
 import { type CopyTarget, copiesOf } from '../src/config/copies.ts'
 import { copiedLogs } from '../src/config/logs.ts'
@@ -16,19 +16,21 @@ interface Way {
 }
 
 type PlannedCopies = CopyChoice & {
+  /** Ids of existing replicas that have not been verified. */
   unproved: string[]
-  /** In an archive of the repository that they come from. */
+  /** Recovery points that must first be retrieved from an archive storage class. */
   frozen?: Frozen[]
 }
 
-/** More wait for the next run: each is a few events in the history of this one. */
+/** Limit per run, because each recovery point adds events to the workflow history. The next run continues. */
 const MOST = 500
-/** What no run has touched for so long nobody comes back for: there is one at a time. */
+/** Age after which an unfinished replica counts as an orphan. Only one run at a time replicates a source to a repository. */
 const FORGOTTEN_MS = 24 * 3600 * 1000
 
-/** `log` where that of its engine goes there as well. */
+/** `log` is set if the source's WAL is replicated to this repository too. */
 type Target = Pick<CopyTarget, 'to' | 'verify'> & { log?: true }
 
+/** Creates the activities of the replication workflow. */
 export function createCopyActivities(services: Services) {
   const { config } = services
   const targetOf = ({ source, to }: Way): CopyTarget => {
@@ -49,7 +51,11 @@ export function createCopyActivities(services: Services) {
   return {
     ...createLogCopies(services),
 
-    /** The repositories that copies go to: that one, or all of the source. Throws INPUT_INVALID where there is none. */
+    /**
+     * Returns the replica repository `to`, or by default all replica repositories of the source.
+     *
+     * @throws INPUT_INVALID if the source has no such repository.
+     */
     async copyTargets({ source, to }: { source: string; to?: string }): Promise<{ targets: Target[] }> {
       const targets = to === undefined ? copiesOf(sourceOf(config, source)) : [targetOf({ source, to })]
       if (targets.length === 0) targetOf({ source, to: '' })
@@ -57,7 +63,7 @@ export function createCopyActivities(services: Services) {
       return { targets: targets.map((target) => ({ to: target.to, verify: target.verify, ...(hasLog(target.to) && { log: true }) })) }
     },
 
-    /** What is selected and is not there; with what is there and nobody has looked at, and, with `thaw`, what has to be thawed first. */
+    /** Lists the recovery points to replicate and the replicas to verify. With `thaw`, also lists the recovery points to retrieve first. */
     async planCopies({ source, to, thaw = false }: Way & { thaw?: boolean }): Promise<PlannedCopies> {
       return withProgress(async ({ signal }) => {
         const { kinds, newest } = targetOf({ source, to })
@@ -76,7 +82,7 @@ export function createCopyActivities(services: Services) {
       })
     },
 
-    /** What was said of points since their copies were made, and the sets that name them. */
+    /** Replicates the annotations that were added after a recovery point was replicated, and the recovery sets that include it. */
     async bringNotes({ source, to }: Way): Promise<{ problems: string[] }> {
       return withProgress(async () => ({ problems: await (await from(source)).bringNotes(await services.store(to), source) }))
     },
@@ -91,7 +97,7 @@ export function createCopyActivities(services: Services) {
       })
     },
 
-    /** Removes what copies left there that were begun and never came to their manifest. */
+    /** Deletes the objects of interrupted replications that never wrote a manifest. */
     async sweepCopies({ source, to }: Way): Promise<{ removed: number }> {
       return withProgress(async () => {
         const catalog = await services.catalog(to)
@@ -101,4 +107,5 @@ export function createCopyActivities(services: Services) {
     },
   }
 }
+/** The activities of the replication workflow. */
 export type CopyActivities = ReturnType<typeof createCopyActivities>

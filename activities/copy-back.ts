@@ -1,4 +1,4 @@
-/** Tables of a restored instance: what copying them back would change, and the copying itself. */
+/** Previews and copies tables from a restored instance back into the live database. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { isPostgres } from '../src/config/schema.ts'
@@ -12,17 +12,18 @@ import { withProgress } from './context.ts'
 import { instanceDir } from './instances.ts'
 import { type Services, sourceOf } from './services.ts'
 
-/** Kept in the folder of an instance. Sources share scratch folders, so a name alone does not tell whose it is. */
+/** Stored in the directory of an instance. Sources share scratch directories, so the instance name does not identify the source. */
 interface InstanceNote {
   source: string
   connection: string
-  /** Where the rows of other tables were not restored. */
+  /** Set if only these tables were restored with their rows. */
   restoredTables?: string[]
 }
 const NOTE = 'holdfast-instance.json'
 
 const suffixOf = (instance: string): string => instance.replace(/^(?:pitr|restore)-/, '').replaceAll(/\W/g, '_')
 
+/** Creates the activity of the copy-back workflow. */
 export function createCopyBackActivities(services: Services) {
   return {
     async copyBack({ source, instance, tables, into, triggers }: CopyBackInput): Promise<CopyBackResult> {
@@ -50,18 +51,22 @@ export function createCopyBackActivities(services: Services) {
     },
   }
 }
+/** The activity of the copy-back workflow. */
 export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
 
 interface RestoredInstance {
   source: string
   instance: string
   connection: string
-  /** Empty lists all tables; undefined lists none. */
+  /** The tables to preview. An empty list means all tables; undefined means none. */
   tables: readonly string[] | undefined
   signal: AbortSignal
 }
 
-/** Lets `copyBack` find a new instance, and says what it would do with its tables. */
+/**
+ * Registers a new instance for `copyBack`, and previews the effect of copying its tables back. Does nothing for sources other than
+ * PostgreSQL.
+ */
 export async function offerTables(services: Services, restored: RestoredInstance): Promise<{ tables: TableBack[]; warnings: string[] }> {
   const { source, instance, connection, signal } = restored
   const config = sourceOf(services.config, source)

@@ -1,4 +1,4 @@
-/** The record of a run, signed, in a numbered chain per writer; it outlives the history. */
+/** Writes the signed audit record of a run. Records form one numbered chain per host, and outlive the workflow history. */
 import { Context } from '@temporalio/activity'
 import { hostname } from 'node:os'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -9,10 +9,13 @@ export interface EvidenceInput {
   group?: string
   workflow: string
   outcome: string
-  /** The result of the run, or its failure with the steps until then. */
+  /** The result of the run, or its failure and the steps up to that failure. */
   report: unknown
 }
 
+/**
+ * Creates the activity that appends to the audit log. It uses the repository of the run's source, or else the first configured repository.
+ */
 export function createEvidenceActivities(services: Services) {
   const { config } = services
   const repositoryOf = (input: EvidenceInput): string => {
@@ -40,4 +43,5 @@ export function createEvidenceActivities(services: Services) {
     },
   }
 }
+/** The activity that appends to the audit log. */
 export type EvidenceActivities = ReturnType<typeof createEvidenceActivities>

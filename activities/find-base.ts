@@ -10,10 +10,11 @@ import type { Manifest } from '../src/core/records.ts'
 import { type InPlace, lookInPlaces, type Place } from './in-places.ts'
 import type { RepositoryDriver, Services } from './services.ts'
 
+/** The base backup and the timeline from which a point-in-time recovery starts. */
 export interface Base {
   id: string
   timeline: number
-  /** False where the live side could not be asked to end its WAL segment: then only what was archived is known. */
+  /** False if the live server could not switch its WAL segment. Only WAL that was archived earlier is then available. */
   walSwitched: boolean
   warnings: string[]
 }
@@ -21,21 +22,27 @@ export interface Base {
 export interface BaseWish {
   source: string
   target: PitrTarget
-  /** From there and nowhere else. */
+  /** Uses only this repository, without a fallback. */
   repository?: string | undefined
 }
 
-/** What another repository may have, or may reach. */
+/** Errors after which a replica repository is tried. */
 const ELSEWHERE: readonly string[] = [...AT_FAULT, 'TARGET_OUT_OF_RANGE']
 
-/** What says of a driver that it cannot get at the log. */
+/** Errors with which a driver reports that it cannot read the WAL. */
 const AWAY: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
 
-/** The driver has asked every place of the log already: a point from another repository does not bring it back. */
+/** Stops the replica fallback: the driver has already tried every repository that has the WAL. */
 class LogAway extends HoldfastError {}
 
 type Plan = NonNullable<RepositoryDriver['plan']>
 
+/**
+ * Has the driver select the base backup for a recovery target, in the first repository that can provide it.
+ *
+ * @throws INPUT_INVALID if the driver has no point-in-time recovery.
+ * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
+ */
 export async function findBase(services: Services, wish: BaseWish, host: string | undefined): Promise<Base & InPlace> {
   const { source, repository } = wish
   const driver = await services.repositoryDriver(source, host)
@@ -45,20 +52,20 @@ export async function findBase(services: Services, wish: BaseWish, host: string 
       object: source,
       next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-events can do it',
     })
-  // The WAL that follows the target has to be in the archive: without it nobody knows that the target was reached.
+  // Replay can only confirm that it reached the target if the WAL after the target is archived too.
   const walSwitched = await switchWal(services, source)
   return lookInPlaces(services, {
     source,
     repository,
     look: (place) => baseIn(services, plan, wish, place, walSwitched),
     goesOn: (error) => !(error instanceof LogAway) && ELSEWHERE.includes(error.code),
-    // That a point of some age is kept elsewhere only is nothing to warn of.
+    // No warning is needed if an old recovery point exists only in a replica repository.
     instead: (own, place, { code, message }) =>
       code === 'TARGET_OUT_OF_RANGE' ? undefined : `Cannot read the recovery point from ${own} (${message}): the copy in ${place} is used`,
   })
 }
 
-/** Has the archive take the log up to now. False where the live side is away: what was archived before is all there is then. */
+/** Has the live server archive its current WAL. Returns false if the server is unreachable or the driver cannot do this. */
 export async function switchWal(services: Services, source: string): Promise<boolean> {
   try {
     return (await (await services.driver(source)).switchWal?.()) !== undefined
@@ -92,7 +99,10 @@ async function baseIn(services: Services, plan: Plan, wish: BaseWish, place: Pla
   }
 }
 
-/** Where points come from copies, their log may be gone with the repository of before: said here, and not in the middle of a restore. */
+/**
+ * Runs the driver's planner. Recovery points in a replica may have lost their WAL with the original repository; this reports it before the
+ * restore starts.
+ */
 async function chosen(plan: Plan, wish: BaseWish, repository: string, manifests: Manifest[]): ReturnType<Plan> {
   try {
     return await plan(wish.target, manifests)
@@ -115,7 +125,7 @@ function logAway(error: HoldfastError, { source, target }: BaseWish, repository:
   })
 }
 
-/** Another base than the best may have been chosen for want of it. */
+/** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
 function untrusted(problems: readonly Problem[], repository: string): string[] {
   const manifests = problems.filter(({ key }) => parseKey(key)?.kind === 'manifest')
   const [first] = manifests

@@ -1,4 +1,4 @@
-/** Which recovery point is meant, and which repository it is taken from: that of its source as long as it can. */
+/** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
 import type { Problem } from '../src/catalog/generations.ts'
 import { parseKey } from '../src/catalog/keys.ts'
 import { repositoriesOf } from '../src/config/copies.ts'
@@ -11,20 +11,22 @@ import { type InPlace, lookInPlaces } from './in-places.ts'
 import { inTime } from './in-time.ts'
 import { type Services, sourceOf } from './services.ts'
 
+/** The selected recovery point, warnings about it, and its repository. */
 export type Found = Choice & InPlace
 
 interface Wish {
   source: string
   /** `latest`, `random` or an id. */
   recoveryPoint: string
-  /** No point is the latest whose proof failed, where there is another. */
+  /** If true, `latest` skips recovery points whose verification failed, unless no other exists. */
   sound?: boolean
-  /** From there and nowhere else. */
+  /** Uses only this repository, without a fallback. */
   repository?: string
-  /** `latest` and `random` mean points that can be read at once, where there are any. */
+  /** If true, `latest` and `random` skip recovery points in an archive storage class, unless no other exists. */
   readable?: boolean
 }
 
+/** Creates the activities that select a recovery point and a fallback repository. */
 export function createFindPoint(services: Services) {
   const { config } = services
   return {
@@ -42,13 +44,16 @@ export function createFindPoint(services: Services) {
       })
     },
 
-    /** The next repository that has the point, for a run that has tried some of them in vain; `''` is that of the source. */
+    /**
+     * Returns the next repository that has the recovery point and is not in `tried`. In `tried`, `''` stands for the source's own
+     * repository.
+     */
     async otherPlace({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
       const own = sourceOf(config, source).repository
       const open = repositoriesOf(sourceOf(config, source)).filter((name) => !tried.includes(name) && !(name === own && tried.includes('')))
       for (const repository of open) {
         const has = async () => (await services.catalog(repository)).hasManifest(source, id)
-        // One that does not answer either has nothing to offer; what was wrong first is what the run tells.
+        // Skips an unreachable replica. The workflow reports the original error.
         if (await inTime(has(), repository).catch(() => false)) return { repository }
       }
       return {}
@@ -58,26 +63,33 @@ export function createFindPoint(services: Services) {
 
 const isUnnamed = (wanted: string) => wanted === 'latest' || wanted === 'random'
 
-/** Those that need not be thawed; all of them where there is none. */
+/** Excludes recovery points in an archive storage class, unless that would exclude all of them. */
 function thawed(points: PointSummary[]): PointSummary[] {
   const found = points.filter((point) => archiveOf(point, points) === undefined)
   return found.length > 0 ? found : points
 }
 
-/** A point that stands there with a record that was altered is another thing than one that is not there. */
+/** Reports a recovery point with an altered record as damaged instead of missing. */
 function refuseUntrusted(problems: readonly Problem[], id: string): void {
   const problem = problems.find(({ key }) => parseKey(key)?.id === id)
   if (problem)
     throw new HoldfastError(problem.code === 'SIGNATURE_INVALID' ? 'SIGNATURE_INVALID' : 'INTEGRITY', problem.message, { object: id })
 }
 
-/** That a point of some age is kept elsewhere only is nothing to warn of. */
+/**
+ * Returns the warning for a read from a replica. None is needed if a recovery point that was requested by id exists only in the replica.
+ */
 function insteadOf(own: string, place: string, { code, object, message }: HoldfastError, wanted: string): string | undefined {
   const none = code === 'NOT_FOUND' && object === wanted
   if (none && !isUnnamed(wanted)) return undefined
   return `${none ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${place} is used`
 }
 
+/**
+ * Selects a recovery point by `latest`, `random` or id.
+ *
+ * @throws NOT_FOUND if none matches.
+ */
 export function choosePoint(points: PointSummary[], source: string, wanted: string, random = Math.random): Choice {
   const sorted = [...points].sort(newestFirst)
   const chosen =

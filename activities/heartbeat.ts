@@ -24,17 +24,21 @@ export function reportProgress(activity: Context, progress: Progress): void {
   currentWatchdog()?.noteProgress()
 }
 
+/** Returns the progress that the activity reported last. */
 export const latestProgress = (activity: Context): Progress | undefined => latest.get(activity)
 
 const checkpoints = new WeakMap<Context, Artifact>()
 
-/** From now on every heartbeat carries it as well, and Temporal gives the last one to the next try. */
+/** Adds a checkpoint to all further heartbeats. Temporal passes the last heartbeat to the next attempt. */
 export function keepCheckpoint(activity: Context, checkpoint: Artifact): void {
   checkpoints.set(activity, checkpoint)
   beat(activity)
 }
 
-/** What an earlier try kept. This one may end before it keeps anything: so it goes on with its own heartbeats. */
+/**
+ * Returns the checkpoint of an earlier attempt. Also repeats it in this attempt's heartbeats, so that it survives if this attempt fails
+ * early.
+ */
 export function keptCheckpoint(activity: Context): Artifact | undefined {
   const details = activity.info.heartbeatDetails as { checkpoint?: unknown } | undefined
   const { data } = artifactSchema.safeParse(details?.checkpoint)
@@ -47,7 +51,7 @@ function beat(activity: Context): void {
   activity.heartbeat({ ...latest.get(activity), ...(checkpoint && { checkpoint }) })
 }
 
-/** Heartbeats until `body` ends; where the activity does already, once is enough. */
+/** Sends heartbeats until `body` settles. Nested calls do not start a second timer. */
 export async function beating<T>(activity: Context, body: () => Promise<T>): Promise<T> {
   if (latest.has(activity)) return body()
   reportProgress(activity, { phase: 'starting' })
@@ -61,6 +65,10 @@ export async function beating<T>(activity: Context, body: () => Promise<T>): Pro
   }
 }
 
+/**
+ * Sends heartbeats for every activity, even if it reports no progress. Heartbeats deliver cancellation and let Temporal detect a dead
+ * worker.
+ */
 export class HeartbeatInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     return beating(Context.current(), () => next(input))

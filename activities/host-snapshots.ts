@@ -3,9 +3,10 @@ import type { SnapshotExpiry } from '../src/contract/results.ts'
 import { withProgress } from './context.ts'
 import { openSource, type Services } from './services.ts'
 
+/** Creates the activity that prunes the snapshots that an engine keeps on the source's hosts. */
 export function createHostSnapshots(services: Services) {
   return {
-    /** What no good point has stays, however old it is. */
+    /** Deletes snapshots older than the duration `keep`, but only if a verified recovery point contains them. */
     async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
       return withProgress(async (context) => {
         const { catalog } = await openSource(services, source)

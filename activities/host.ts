@@ -4,7 +4,9 @@ import type { Services } from './services.ts'
 import { createLifeActivities } from './signs-of-life.ts'
 import { createSwitchActivities } from './switch-site.ts'
 
+/** Creates all failover activities that a site's host serves on its own task queue. */
 export function createHostActivities(services: Services) {
   return { ...createSwitchActivities(services), ...createRebuildActivities(services), ...createLifeActivities(services) }
 }
+/** The failover activities that run on a site's host. */
 export type HostActivities = ReturnType<typeof createHostActivities>

@@ -1,4 +1,4 @@
-/** What is looked for in one repository of a source after the other: its own first, then those that have copies of it. */
+/** Searches the repositories of a source in order: its own repository first, then the replica repositories. */
 import type { Problem } from '../src/catalog/generations.ts'
 import { placesToLook } from '../src/config/copies.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -8,36 +8,42 @@ import { archiveOf } from '../src/core/transitions.ts'
 import { inTime } from './in-time.ts'
 import { type Services, sourceOf } from './services.ts'
 
+/** Where a recovery point was found. */
 export interface InPlace {
-  /** Another one than that of the source. */
+  /** The replica repository, if it is not the source's own repository. */
   repository?: string
-  /** Why, where the one of the source should have had it. */
+  /** A warning that explains why the source's own repository was not used. */
   instead?: string
-  /** The storage class that has to be asked before all of the point can be read, wherever it is. */
+  /** The archive storage class, if the recovery point must be retrieved before it can be read. */
   archived?: string
 }
 
+/** The recovery points of a source in one repository. */
 export interface Place {
   repository: string
   points: PointSummary[]
-  /** What there cannot be trusted. */
+  /** Records in this repository that cannot be trusted. */
   problems: Problem[]
-  /** Found before, in an archive: only this point is of use now. */
+  /** The only id to consider. Set if an earlier repository has that recovery point in an archive storage class. */
   wanted?: string
 }
 
 export interface Search<T> {
   source: string
-  /** From there and nowhere else. */
+  /** Uses only this repository, without a fallback. */
   repository?: string | undefined
+  /** Selects a recovery point in one repository, or throws. */
   look(place: Place): Promise<T> | T
-  /** Whether such a failure may be that of one repository only. */
+  /** Returns true if the next repository should be tried after this error. */
   goesOn(error: HoldfastError): boolean
-  /** What to say of a point that is taken from another repository than its own. */
+  /** Returns the warning for a recovery point that is read from the replica `place` instead of `own`. */
   instead(own: string, place: string, failure: HoldfastError): string | undefined
 }
 
-/** Ends with the first that can be read at once; else with one that is in an archive; else with what the first look failed with. */
+/**
+ * Returns the first match that is readable at once, or else a match in an archive storage class. If nothing matches, throws the first
+ * repository's error with the messages of the others appended.
+ */
 export async function lookInPlaces<T extends { id: string }>(services: Services, search: Search<T>): Promise<T & InPlace> {
   const { source } = search
   const configured = sourceOf(services.config, source)
@@ -52,7 +58,7 @@ export async function lookInPlaces<T extends { id: string }>(services: Services,
     const at = { ...found, ...(repository !== own && { repository }), ...(why !== undefined && { instead: why }) }
     const archive = archiveOf(there.points.find(({ id }) => id === found.id) as PointSummary, there.points)
     if (archive === undefined) return at
-    // Another repository may have the same point where it can be read at once.
+    // Continues, because another repository may have the same recovery point in a readable storage class.
     archived ??= { ...at, archived: archive }
     return undefined
   }
@@ -61,7 +67,7 @@ export async function lookInPlaces<T extends { id: string }>(services: Services,
   throw ofAll(failures)
 }
 
-/** As the first, which the others add their words to: whoever reads it has to know that they were asked. */
+/** Appends the messages of the other repositories to the first error, to show that they were tried too. */
 function ofAll([first, ...others]: readonly PlaceFailure[]): unknown {
   if (!first || others.length === 0) return first?.error
   const { code, message, object, next, details, retryable } = first.error

@@ -1,9 +1,14 @@
 /** An answer that is not waited for without end: a store that is gone may take the question and say nothing. */
 import { HoldfastError } from '../src/core/errors.ts'
 
-/** A repository that says nothing for so long is taken for gone, where another one may have what is asked for. */
+/** Timeout after which a read falls back to a replica repository. A failed store may accept a request and never respond. */
 const ANSWER_MS = 45_000
 
+/**
+ * Waits up to 45 seconds for a request to a repository. The request itself is not cancelled.
+ *
+ * @throws STORE_UNREACHABLE on timeout.
+ */
 export async function inTime<T>(answer: Promise<T>, repository: string): Promise<T> {
   let timer: NodeJS.Timeout | undefined
   const late = new Promise<never>((_, reject) => {

@@ -1,4 +1,4 @@
-/** Where instances that a recovery made live on this worker; their names come from runs, and lead nowhere else. */
+/** Names, creates and removes the directories of restored instances on a worker. */
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -8,6 +8,11 @@ import { type Services, sourceOf } from './services.ts'
 
 type Destroyer = Pick<SourceDriver, 'destroy'>
 
+/**
+ * Returns the directory of an instance below the source's scratch directory.
+ *
+ * @throws INPUT_INVALID if the name is not an instance name. This also prevents path traversal.
+ */
 export function instanceDir(services: Services, source: string, instance: string): string {
   if (!/^(pitr|restore|proof)-[0-9a-zA-Z-]+$/.test(instance)) {
     throw new HoldfastError('INPUT_INVALID', `"${instance}" is not the name of a restored instance`, {
@@ -19,8 +24,8 @@ export function instanceDir(services: Services, source: string, instance: string
 }
 
 /**
- * Fills an instance of this try's own: one that was frozen and thaws takes nothing down that a later one made. What
- * earlier tries left goes first; what this one made goes again where nobody waits for it any more.
+ * Runs `fill` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
+ * Removes the instances of earlier attempts first. Removes its own instance if it fails or has become stale.
  */
 export async function withOwnInstance<T>(
   context: RunningContext,
@@ -41,7 +46,7 @@ export async function withOwnInstance<T>(
   }
 }
 
-/** The folders of the instance, one for each try that left one. */
+/** Lists the existing directories of an instance, one per attempt. */
 export async function instanceFolders(dir: string): Promise<string[]> {
   const name = basename(dir)
   const entries = await readdir(dirname(dir)).catch((error: NodeJS.ErrnoException) => {
@@ -52,7 +57,7 @@ export async function instanceFolders(dir: string): Promise<string[]> {
   return entries.filter((entry) => entry === name || ofTry(entry)).map((entry) => join(dirname(dir), entry))
 }
 
-/** Removes the instance of every try. */
+/** Stops and removes the instances of all attempts. */
 export async function destroyInstances(driver: Destroyer, dir: string): Promise<void> {
   for (const folder of await instanceFolders(dir)) await driver.destroy({ dir: folder })
 }

@@ -13,7 +13,10 @@ interface Keeping {
   run: { workflowId: string; runId: string }
 }
 
-/** What cannot be read any more keeps no point from its class. A point whose keys were rotated has such a note already. */
+/**
+ * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
+ * retrieval. Does nothing if a key note exists already. Unreadable headers do not prevent the move.
+ */
 export async function keepHeaders({ store, catalog, run }: Keeping, manifest: Manifest): Promise<void> {
   const { source, id, encryption } = manifest
   const own = ownEncrypted(manifest)

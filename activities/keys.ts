@@ -1,4 +1,4 @@
-/** Who can read what is stored: keys wrapped anew for the recipients of today, and the oldest point opened to see that somebody can. */
+/** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
 import type { KeyCheck, OldestOpened } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { archiveOf } from '../src/core/transitions.ts'
@@ -7,6 +7,7 @@ import { type RunningContext, withProgress } from './context.ts'
 import { createRotation, placesOf } from './rotate-keys.ts'
 import { openSource, type Services } from './services.ts'
 
+/** Creates the activities that check and rotate encryption keys. */
 export function createKeyActivities(services: Services) {
   const { config } = services
   const { identityFile } = config.encryption
@@ -14,7 +15,11 @@ export function createKeyActivities(services: Services) {
   return {
     ...createRotation(services),
 
-    /** Opens the smallest artifact of the oldest point of each repository. Throws KEY_WRONG, KEY_MISSING or INTEGRITY where that cannot be done. */
+    /**
+     * Decrypts the smallest encrypted artifact of the oldest readable recovery point in each repository.
+     *
+     * @throws KEY_WRONG, KEY_MISSING or INTEGRITY if it cannot be decrypted.
+     */
     async checkKeys({ source }: { source: string }): Promise<KeyCheck> {
       return withProgress(async (context) => {
         const own = await openOldest(context, source, undefined)
@@ -47,9 +52,12 @@ export function createKeyActivities(services: Services) {
     return passed
   }
 }
+/** The activities that check and rotate encryption keys. */
 export type KeyActivities = ReturnType<typeof createKeyActivities>
 
-/** A rotation leaves its notes beside the points themselves, from where they have to be brought. */
+/**
+ * Adds a hint to KEY_WRONG in a replica: a rotation writes its key notes to the source's own repository, so they must be replicated too.
+ */
 function inCopy(source: string, repository: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'KEY_WRONG') return error
   return new HoldfastError('KEY_WRONG', `${error.message} in ${repository}`, {

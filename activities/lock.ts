@@ -1,14 +1,19 @@
-/** Asks Temporal itself about runs: the only place from which a run may reach the lock of a resource. */
+/** Activities that give workflows access to resource locks through the Temporal client. */
 import { type Client, WorkflowNotFoundError } from '@temporalio/client'
 import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../src/contract/messages.ts'
 import { CONTROL_QUEUE } from '../src/contract/vocabulary.ts'
 
-/** A lock that says nothing in time is waited for all the same. */
+/** Timeout of the query for the current holder. If it expires, the run still waits for the lock. */
 const ANSWER_MS = 10_000
 
+/** Creates the activities that request a lock and check whether its holder is still running. */
 export function createLockActivities({ client }: { client: Client }) {
   return {
-    /** Sends the request; starts the lock of the resource where none runs. The answer comes as a signal; until then, who is before it. */
+    /**
+     * Requests the lock, and starts the lock workflow if necessary. The answer arrives as a signal.
+     *
+     * @returns In `behind`, the current holder, for display.
+     */
     async acquireLock({ resource, ...request }: LockRequest & { resource: string }): Promise<{ behind?: string }> {
       const lock = await client.workflow.signalWithStart('resourceLock', {
         workflowId: `lock/${resource}`,
@@ -18,7 +23,7 @@ export function createLockActivities({ client }: { client: Client }) {
         args: [{ resource, granted: 0, waiting: [] }],
         staticSummary: `lock of ${resource}`,
       })
-      // A failover takes the lock within seconds, and has none to spare for words.
+      // A failover preempts the holder within seconds, and must not be delayed by a query.
       if (!request.wait || request.work === 'failover') return {}
       const { holder } = await client.connection
         .withDeadline(Date.now() + ANSWER_MS, () => lock.query(lockQuery))
@@ -35,4 +40,5 @@ export function createLockActivities({ client }: { client: Client }) {
     },
   }
 }
+/** The activities that request a lock and check its holder. */
 export type LockActivities = ReturnType<typeof createLockActivities>

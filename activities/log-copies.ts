@@ -14,18 +14,19 @@ interface Way {
   to: string
 }
 
+/** The result of replicating one `holdfast wal-push` archive. */
 export interface LogCopied {
   archive: string
   segments: number
   bytes: number
-  /** What the copy lacks after that, and why. */
+  /** Segments that the replica still lacks, with the reasons. */
   problems?: string[]
 }
 
 export function createLogCopies(services: Services) {
   const { config } = services
   return {
-    /** What the points there are replayed with and is not there; nothing of an archive that goes with none of them. */
+    /** Replicates the missing WAL segments that the recovery points in the repository `to` need. */
     async copyLogs({ source, to }: Way): Promise<LogCopied[]> {
       return withProgress(async (context) => {
         const done: LogCopied[] = []
@@ -40,7 +41,7 @@ export function createLogCopies(services: Services) {
   }
 }
 
-/** From where it was shipped to; what is damaged or missing there, from its other copies. */
+/** Replicates one archive from its own repository. Falls back to other replicas for damaged or missing segments. */
 async function copyLog(
   services: Services,
   { source, to, archive }: Way & { archive: string },
@@ -48,7 +49,7 @@ async function copyLog(
   context: RunningContext,
 ): Promise<LogCopied> {
   const { signal, host } = context
-  // However young, what no point needs is not brought.
+  // No `before` is passed, so even recent segments are skipped if no recovery point needs them.
   const look = (repository: string) => examineLog(services, { source, archive, repository }, { points, host })
   const verifier = createVerifier(services.config.signing.publicKeys)
   const options = { signal, onProgress: context.onProgress.bind(context), bandwidth: services.limits(to).bandwidth }
@@ -76,12 +77,12 @@ function lackingOf(here: ExaminedLog, there: ExaminedLog): string[] {
   return here.held.map(({ name }) => name).filter((name) => !settled.has(name))
 }
 
-/** Another copy would have been a help, and nothing depends on it. */
+/** Ignores the failure of another replica, which is only a fallback. */
 function unanswered(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }
 
-/** Of each sort: a run's history and its record have an end. */
+/** Limit for each kind of problem, which bounds the workflow history and the audit record. */
 const MOST_NAMED = 20
 
 function problemsOf(archive: string, { missing }: ExaminedLog, unsound: ReadonlyMap<string, string>): string[] {

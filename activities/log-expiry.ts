@@ -11,14 +11,21 @@ import { knownWith } from './log-points.ts'
 import { examineLog, type LogPlace } from './logs.ts'
 import type { Services } from './services.ts'
 
-/** With a repository: the copy there, by the points of there. */
+/**
+ * `keep` is a duration such as `7d`. With `repository`, the replica of the archive is pruned according to the recovery points in that
+ * repository.
+ */
 export interface LogRequest extends LogPlace {
   keep: string
 }
 
+/** Creates the activities that prune a `holdfast wal-push` archive. */
 export function createLogExpiry(services: Services) {
   return {
-    /** Takes nothing away. Nothing may go where a proof failed or the source does not answer: why is in the result. */
+    /**
+     * Plans the pruning and deletes nothing. If a verification failed or the source is unreachable, the plan is empty and `left` has the
+     * reason.
+     */
     async planLog({ leaving, ...request }: LogRequest & { leaving: string[] }): Promise<LogPlan> {
       return withProgress(async (context) => {
         const { archive, keep, source } = request
@@ -39,8 +46,10 @@ export function createLogExpiry(services: Services) {
     },
 
     /**
-     * Takes away what was planned, up to the segment `last`, oldest first. Safe to repeat: what is gone stays gone, and what no
-     * plan named stays.
+     * Deletes the planned segments up to and including `last`, oldest first. Idempotent, and never deletes segments after `last`.
+     *
+     * @returns In `locked`, the segment at which an object lock stopped the deletion.
+     * @throws POINT_PROTECTED if `last` has become needed since the plan was made.
      */
     async removeLog({ last, ...request }: LogRequest & { last: string }): Promise<{ locked?: string }> {
       return withProgress(async (context) => {
@@ -50,7 +59,7 @@ export function createLogExpiry(services: Services) {
         const { go, held, unrecorded, store } = await withoutOwed(services, request, examined, host)
         await removeUnrecorded({ store }, unrecorded, before)
         const planned = filesOf(go.slice(0, go.indexOf(last) + 1), held)
-        // Gone already, by a try before this one; or there, and needed by now.
+        // An empty plan is fine if an earlier attempt deleted `last`. If `last` still exists, it has become needed.
         if (planned.length === 0 && held.some(({ name }) => name === last)) throw neededAgain(request, last)
         const onRemoved = (parts: number) => context.onProgress({ phase: `remove ${request.archive}`, parts })
         const locked = await removeWal({ archive: request.archive, store }, planned, onRemoved)
@@ -60,7 +69,7 @@ export function createLogExpiry(services: Services) {
   }
 }
 
-/** A repository of copies that does not answer may lack what would go. */
+/** Turns the error of a replica repository into a reason not to prune: that replica may still lack the segments. */
 function unanswered(error: unknown): string {
   if (error instanceof HoldfastError && error.code !== 'CANCELLED')
     return `Holdfast cannot tell whether its copies have it: ${error.message}`

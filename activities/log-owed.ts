@@ -6,7 +6,10 @@ import { formerIn } from './log-points.ts'
 import { type ExaminedLog, leavingOf, type LogPlace } from './logs.ts'
 import { type Services, sourceOf } from './services.ts'
 
-/** The same, up to the first segment that a copy needs and lacks. Throws what the repository of a copy fails with. */
+/**
+ * Shortens the list of prunable segments so that it ends before the first segment that a replica needs and lacks. Pruning that segment
+ * would leave a permanent gap in the replica. Errors of replica repositories are passed on.
+ */
 export async function withoutOwed<T extends ExaminedLog>(services: Services, place: LogPlace, examined: T, host?: string): Promise<T> {
   let left = examined
   if (place.repository !== undefined) return left

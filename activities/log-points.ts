@@ -8,8 +8,11 @@ import type { LogPlace } from './logs.ts'
 import { repositoryOf, type Services, sourceOf } from './services.ts'
 
 /**
- * Where the log goes by its points: beside them, or as a copy with copies of them. A dry run takes points for gone that would be:
- * those of the source in the one repository that the run is about, and not their copies beside the archive.
+ * Reads all recovery points that depend on a WAL archive or on its replica.
+ *
+ * @param leaving - Ids that a dry run treats as deleted. This applies only to this source in the repository being pruned, and not to
+ *   replicas of those recovery points.
+ * @returns The inventory, and in `staying` the recovery points that remain.
  */
 export async function knownWith(
   services: Services,
@@ -38,8 +41,8 @@ export async function knownWith(
 }
 
 /**
- * Of sources that do not name the archive now: renamed, taken out of the configuration, or with another archive. Their manifests
- * say what they need; that the proof of one failed is no reason to wait, as nobody proves it again.
+ * Reads the recovery points of sources that may have used the archive earlier: renamed, removed or reconfigured sources. Their manifests
+ * still protect WAL. Their failed verifications do not block pruning, because they are never verified again.
  */
 export async function formerIn(services: Services, { source, archive }: LogPlace, repository: string): Promise<Known> {
   const { config } = services

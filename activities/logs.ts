@@ -6,31 +6,33 @@ import type { Store } from '../src/storage/store.ts'
 import { type Held, heldIn } from '../src/wal/contents.ts'
 import type { Services } from './services.ts'
 
+/** Identifies a `holdfast wal-push` archive of a source. */
 export interface LogPlace {
   source: string
   archive: string
-  /** That of a copy; without it its own. */
+  /** A replica repository. Defaults to the archive's own repository. */
   repository?: string
 }
 
+/** The contents of a WAL archive, and the driver's decision on which segments can be pruned. */
 export interface ExaminedLog extends LogLeaving {
   store: Store
   held: Held[]
-  /** Of pushes under way, or that were killed. */
+  /** Files of pushes that are still running or were killed. */
   unrecorded: Held[]
 }
 
 interface Wish {
   points: readonly { manifest: Manifest; sound: boolean }[]
-  /** Archived before that; however young where it is not said. */
+  /** Only segments archived before this time can be pruned. Without it, age does not protect a segment. */
   before?: Date
   host: string | undefined
 }
 
-/** Later than everything. */
+/** The latest time that a `Date` can represent. */
 const EVER = new Date(8.64e15)
 
-/** What these points are not replayed with and was archived before that may go; nothing is taken away. */
+/** Lists a WAL archive and determines the prunable segments: older than `before` and not needed by `points`. Deletes nothing. */
 export async function examineLog(services: Services, place: LogPlace, wish: Wish): Promise<ExaminedLog> {
   const { source, archive } = place
   const repository = place.repository ?? services.config.archives[archive]?.repository
@@ -41,7 +43,7 @@ export async function examineLog(services: Services, place: LogPlace, wish: Wish
   return { store, held, unrecorded, ...leaving(held) }
 }
 
-/** The same of segments that are held anywhere, as the driver sees it. */
+/** Returns a function that applies the driver's pruning rules to any list of segments. */
 export async function leavingOf(
   services: Services,
   { source, archive }: LogPlace,

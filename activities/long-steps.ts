@@ -1,6 +1,8 @@
 /**
- * Steps that read or write all of a recovery point take turns on a worker. All others begin at once: a failover, an undo and
- * a look at a host never wait for the end of a backup, so a step that nobody takes means that no worker is there.
+ * Limits how many activities that transfer whole recovery points run at once on a worker.
+ *
+ * All other activities start immediately, so failovers, rollbacks and probes never wait for a backup. A schedule-to-start timeout therefore
+ * means that no worker is running.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
@@ -41,6 +43,7 @@ const LONG = [
 
 const isLong = (step: string): boolean => (LONG as readonly string[]).includes(step)
 
+/** Makes long activities wait for a free slot, and reports the wait as progress. */
 export class LongStepInterceptor implements ActivityInboundCallsInterceptor {
   readonly #turns: Turns
 
@@ -62,14 +65,14 @@ export class LongStepInterceptor implements ActivityInboundCallsInterceptor {
   }
 }
 
-/** Who waits, and how urgent it is: as its workflow said. */
+/** Returns the name and priority with which an activity waits for a slot. The workflow sets the priority; lower values go first. */
 export function turnOf({ info, cancellationSignal }: Pick<Context, 'info' | 'cancellationSignal'>): TurnOptions {
   const { workflowExecution, activityType } = info
   const priority = info.priority?.priorityKey ?? NORMAL
   return {
     signal: cancellationSignal,
     name: workflowExecution?.workflowId ?? activityType,
-    // A snapshot takes room on its source until it is stored: it goes before backups that have not begun.
+    // A snapshot uses space on the source until it is uploaded, so uploads go before backups that have not started.
     priority: activityType === 'upload' ? priority - 0.5 : priority,
   }
 }

@@ -1,4 +1,3 @@
-/** The proofs that restore nothing: `list` asks the store and the engine what they have, `read` reads all of it again. */
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Assertion, Manifest } from '../src/core/records.ts'
 import type { DriverContext, SourceDriver } from '../src/drivers/driver.ts'
@@ -10,17 +9,21 @@ export interface Looking {
   store: Store
   identityFile: string | undefined
   headersOf?: HeadersOf | undefined
-  /** Asked of points that reference an engine's repository. */
+  /** Called only for recovery points that reference an engine's own repository. */
   driver(): Promise<Pick<SourceDriver, 'kind' | 'listReference' | 'verifyRepository'>>
 }
 
+/**
+ * Verifies a recovery point without restoring it. Depth `list` checks sizes and checksums; depth `read` also reads all data. Damaged and
+ * missing objects are returned as failed checks.
+ */
 export async function lookAt(on: Looking, context: DriverContext, manifest: Manifest, depth: 'list' | 'read'): Promise<Assertion[]> {
   const listed = await listAssertions(on.store, manifest)
   const read = depth === 'read' ? await readAssertions(on, manifest, context) : []
   return [...listed, ...(manifest.reference ? await engineAssertions(on, context, manifest, depth) : []), ...read]
 }
 
-/** A proof that looked at nothing has found nothing, and proves nothing. */
+/** Replaces an empty list of checks with a failed check, because a verification without checks must not pass. */
 export function refuseEmpty(assertions: Assertion[]): Assertion[] {
   if (assertions.length > 0) return assertions
   return [
@@ -31,7 +34,7 @@ export function refuseEmpty(assertions: Assertion[]): Assertion[] {
 async function engineAssertions(on: Looking, context: DriverContext, manifest: Manifest, depth: 'list' | 'read'): Promise<Assertion[]> {
   const driver = await on.driver()
   const listed = driver.listReference ? await driver.listReference(manifest) : [unasked(driver.kind)]
-  // What is not even there need not be looked for among terabytes.
+  // Skips the expensive read if the listing has already failed.
   if (depth === 'list' || listed.some(({ ok }) => !ok)) return listed
   if (!driver.verifyRepository) return [...listed, unasked(driver.kind)]
   context.onProgress({ phase: 'read the repository' })
@@ -39,7 +42,7 @@ async function engineAssertions(on: Looking, context: DriverContext, manifest: M
   const actual = ok ? 'no problems' : problems.slice(0, MOST).join('; ') || 'not reported as ok'
   return [...listed, { name: 'engine repository', ok, expected: 'no problems', actual }]
 }
-/** Problems that a proof repeats: a lost disk has thousands. */
+/** Maximum number of problems in the result. A lost disk can cause thousands. */
 const MOST = 20
 
 function unasked(kind: string): Assertion {

@@ -1,4 +1,4 @@
-/** A configured change of a source's schema: its command, its check, and what a way back needs. */
+/** Activities that run and check a configured schema migration, and prepare its rollback. */
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Command } from '../src/process/command.ts'
 import { markOf, stopMarked } from '../src/process/marked.ts'
@@ -9,11 +9,12 @@ import { type Services, sourceOf } from './services.ts'
 
 export interface Migration {
   source: string
-  /** The name of one that is configured. */
+  /** The name of a migration in the source's configuration. */
   run: string
   schemaVersion: string | number
 }
 
+/** Creates the activities of the migration workflow. */
 export function createMigrateActivities(services: Services) {
   const migrationOf = ({ source, run: name }: Migration) => {
     const { migrations } = sourceOf(services.config, source)
@@ -38,7 +39,7 @@ export function createMigrateActivities(services: Services) {
     )
   }
   return {
-    /** Everything that refuses a migration, before anything is touched. */
+    /** Validates the request before anything changes. `checked` is true if the migration has a check command. */
     async planMigration(migration: Migration): Promise<{ checked: boolean }> {
       const { check } = migrationOf(migration)
       refuseOwnDatabase(services.config, migration.source)
@@ -46,7 +47,7 @@ export function createMigrateActivities(services: Services) {
       return { checked: check !== undefined }
     },
 
-    /** Once and no second time: nobody knows what half of it has done. */
+    /** Must not be retried, because a partial run may have had side effects. */
     async runMigration(migration: Migration): Promise<{ said: string }> {
       return withProgress((context) => runCommand(migrationOf(migration).run, migration, context))
     },
@@ -56,7 +57,7 @@ export function createMigrateActivities(services: Services) {
       return check ? withProgress((context) => runCommand(check, migration, context)) : { said: '' }
     },
 
-    /** What still runs of it: its worker may have died, or be taken for dead. */
+    /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
     async endMigration(): Promise<void> {
       await withProgress((context) => stopMarked(markOfRun(context)))
     },
@@ -66,6 +67,7 @@ export function createMigrateActivities(services: Services) {
     },
   }
 }
+/** The activities of the migration workflow. */
 export type MigrateActivities = ReturnType<typeof createMigrateActivities>
 
 const markOfRun = ({ workflowId, runId }: RunningContext): string => `${workflowId}/${runId}`
@@ -76,6 +78,6 @@ async function runCommand(command: readonly string[], migration: Migration, cont
   const { stdout } = await run(marked, { signal: context.signal })
   return { said: stdout.trim().split('\n').slice(-LINES).join('\n').slice(-CHARACTERS) }
 }
-/** Of what it printed, for the history: its log is its own. */
+/** Only the end of the command's output goes into the workflow history. */
 const LINES = 5
 const CHARACTERS = 1000

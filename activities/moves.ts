@@ -1,4 +1,4 @@
-/** Points that are old enough go into another storage class; what reads and lists them stays where it is. */
+/** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { dataPrefix } from '../src/catalog/keys.ts'
 import type { Config } from '../src/config/schema.ts'
@@ -19,15 +19,16 @@ interface Moving {
   move: TransitionPlan['move']
 }
 
-/** None where the repository says nothing of classes. */
+/** Returns the storage class transitions of a repository. Only S3 repositories have any. */
 export function transitionsOf({ repositories }: Config, repository: string): readonly Transition[] {
   const found = repositories[repository]
   return found?.type === 's3' ? (found.transitions ?? []) : []
 }
 
+/** Creates the activity that moves recovery points between storage classes. */
 export function createMoves(services: Services) {
   return {
-    /** Moves exactly what the report lists. Safe to repeat: what is in its class is left there. */
+    /** Moves exactly the listed recovery points. Idempotent: objects that are already in the target class are skipped. */
     async movePoints({ source, repository, move }: Moving): Promise<Moved> {
       return withProgress(async (context) => {
         const { workflowId, runId } = context
@@ -60,7 +61,10 @@ export function createMoves(services: Services) {
   }
 }
 
-/** A copy of what is damaged would be taken for the good one, and may cost the version below it. */
+/**
+ * Returns the reason why an object must not be moved. A move copies the object, so a damaged copy would pass as valid and could displace an
+ * intact older version.
+ */
 async function problemOf(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`
   try {
@@ -72,7 +76,10 @@ async function problemOf(store: Store, key: string, artifact: Artifact | undefin
   }
 }
 
-/** What is in another archive could be moved no further; what is there already may have left a version behind. */
+/**
+ * Lists the objects to move. Objects in a different archive class cannot be moved. Objects already in the target class are included,
+ * because an earlier move may have left an old version.
+ */
 async function movableTo(storageClass: string, store: Store, prefix: string): Promise<ObjectInfo[]> {
   const found: ObjectInfo[] = []
   for await (const info of store.list(prefix)) if (!isArchive(info.storageClass) || info.storageClass === storageClass) found.push(info)

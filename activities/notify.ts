@@ -1,4 +1,4 @@
-/** Looks at how everything stands, and tells those who have to know. */
+/** Activities that detect incidents and send notifications and monitoring pings. */
 import type { Client } from '@temporalio/client'
 import { Context } from '@temporalio/activity'
 import type { Due, Message, Ping, Watch } from '../src/contract/notify.ts'
@@ -13,15 +13,21 @@ import { SWITCHES } from '../src/state/groups.ts'
 import type { Overview, RunSeen } from '../src/state/overview.ts'
 import type { Services } from './services.ts'
 
+/** The activities of the notification workflow. */
 export interface NotifyActivities {
-  /** Throws TEMPORAL_UNREACHABLE where runs are unknown: incidents would seem to be over. */
+  /**
+   * Compares the current status with the state of the previous run, and returns the messages and pings that are due.
+   *
+   * @throws TEMPORAL_UNREACHABLE if runs cannot be listed, because their incidents would wrongly appear resolved.
+   */
   lookForIncidents(before: Watch | null): Promise<Due>
-  /** What was lacking although it was sent. */
+  /** Sends one message. `lacking` describes a partial failure, such as email recipients that the server rejected. */
   sendMessage(message: Message): Promise<{ lacking?: string }>
-  /** Of the watching itself where no source is named. */
+  /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
   ping(about: Partial<Ping>): Promise<void>
 }
 
+/** Creates the activities of the notification workflow. */
 export function createNotifyActivities(services: Services): NotifyActivities {
   const { config } = services
   const collect = createCollect({ config, services, client: async () => services.client })
@@ -41,7 +47,10 @@ export function createNotifyActivities(services: Services): NotifyActivities {
   }
 }
 
-/** What the last run ended with. Temporal gives it to the next one of a schedule, but server 1.31 does not: everything would be told each minute. */
+/**
+ * Reads the result of the last completed run. Temporal should pass it to the next run of a schedule, but server 1.31 does not. Without it,
+ * every incident would be reported again each minute.
+ */
 async function lastWatch({ workflow }: Client): Promise<Watch | undefined> {
   for await (const { workflowId, runId } of workflow.list({
     query: "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'",
@@ -51,7 +60,7 @@ async function lastWatch({ workflow }: Client): Promise<Watch | undefined> {
   return undefined
 }
 
-/** What the ended runs that are told of say themselves; asked once of each. */
+/** Returns a description of each finished run that a notification may mention, by workflow id. Each run is fetched only once. */
 async function reasonsOf(overview: Overview, client: Client, said: Map<string, string>): Promise<Map<string, string>> {
   const { groups } = overview
   const runs = [...overview.runs, ...overview.failures]
@@ -61,7 +70,7 @@ async function reasonsOf(overview: Overview, client: Client, said: Map<string, s
   const reasons = new Map<string, string>()
   for (const run of new Set([...ended, ...switches])) {
     if (run?.endedAt === undefined) continue
-    // A failover has the same id each time.
+    // All failovers of a group have the same workflow id, so the key includes the start time.
     const key = `${run.workflowId} ${run.startedAt}`
     const words = said.get(key) ?? (await wordsOf(run, client))
     said.set(key, words)

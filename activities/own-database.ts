@@ -1,9 +1,13 @@
-/** The database of the Temporal that runs Holdfast is never restored from a run on it. */
 import type { Config } from '../src/config/schema.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { sourceOf } from './services.ts'
 
-/** Such a restore, also one on the failure of something else, would roll back the very run that makes it, and whatever else it had decided since. */
+/**
+ * Refuses to restore in place the database of the Temporal server that runs Holdfast (`temporalPersistence`). That would roll back the
+ * running workflow and all other recent workflow state. This also applies to the rollback of a failed migration.
+ *
+ * @throws SOURCE_UNFIT for such a source.
+ */
 export function refuseOwnDatabase(config: Config, name: string): void {
   const source = sourceOf(config, name)
   if (!('temporalPersistence' in source) || !source.temporalPersistence) return

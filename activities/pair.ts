@@ -1,4 +1,4 @@
-/** Steps of a failover that need the network only: the plan, traffic, the first good write, the fence by command. */
+/** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import type { CommandFenceConfig } from '../src/config/schema.ts'
 import type { FenceSummary, GoodWrite, TrafficSummary } from '../src/contract/failover.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -14,6 +14,7 @@ import type { Services } from './services.ts'
 import { createLifeActivities } from './signs-of-life.ts'
 import { groupOf, placeAt, siteOf } from './sites.ts'
 
+/** Creates the failover activities that run on the control queue, including planning. */
 export function createPairActivities(services: Services) {
   const { config } = services
   return {
@@ -23,7 +24,7 @@ export function createPairActivities(services: Services) {
       const found = groupOf(config, group)
       return {
         source: found.source,
-        /** All that follow the primary: none of them is backed up while it moves. */
+        /** All sources that follow the primary. Their backups are blocked during a failover. */
         sources: Object.entries(config.sources).flatMap(([name, source]) =>
           name === found.source || ('group' in source && source.group === group) ? [name] : [],
         ),
@@ -33,7 +34,10 @@ export function createPairActivities(services: Services) {
       }
     },
 
-    /** From what the plan saw and from nothing else: a record that somebody changed meanwhile is left alone. */
+    /**
+     * Points the DNS records at the site `to`. `previous` has the values that the plan saw; a record that was changed since is not
+     * overwritten.
+     */
     async updateDns({ group, to, previous }: { group: string; to: string; previous: unknown[] }): Promise<TrafficSummary> {
       return withProgress(async ({ signal }) => {
         const found = groupOf(config, group)
@@ -51,7 +55,11 @@ export function createPairActivities(services: Services) {
       })
     },
 
-    /** A write that committed on the new primary, and every check of the group. */
+    /**
+     * Commits a test write on the new primary and runs the group's checks.
+     *
+     * @throws CHECK_FAILED if a check fails.
+     */
     async firstGoodWrite({ group, site, epoch }: { group: string; site: string; epoch: number }): Promise<GoodWrite> {
       return withProgress(async ({ signal }) => {
         const found = groupOf(config, group)
@@ -65,7 +73,11 @@ export function createPairActivities(services: Services) {
       })
     },
 
-    /** For a host that does not answer: powered off or isolated by a command whose read-back proves it. */
+    /**
+     * Powers off or isolates an unreachable host with the configured command, and confirms the effect with its read-back command.
+     *
+     * @throws FENCE_UNPROVEN if the site has no such command.
+     */
     async fenceByCommand({ group, site }: { group: string; site: string }): Promise<FenceSummary> {
       return withProgress(async ({ signal }) => {
         const fence = commandFor(config, group, site)
@@ -83,7 +95,11 @@ export function createPairActivities(services: Services) {
       })
     },
 
-    /** Takes that back. Throws FENCE_UNPROVEN where the configuration does not say how: then a person has to. */
+    /**
+     * Reverses `fenceByCommand`.
+     *
+     * @throws FENCE_UNPROVEN if no release command is configured. An operator must then end the isolation.
+     */
     async releaseFence({ group, site }: { group: string; site: string }): Promise<void> {
       await withProgress(async ({ signal }) => {
         const fence = commandFor(config, group, site)
@@ -99,7 +115,7 @@ export function createPairActivities(services: Services) {
   }
 }
 
-/** Nobody is told to call a side dead whose server answers. */
+/** Builds the error for a site without a fence command. Suggests a manual confirmation only if the site's database does not respond. */
 async function unfenceable({ site }: { site: Site }): Promise<HoldfastError> {
   const silent = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))
@@ -113,9 +129,10 @@ async function unfenceable({ site }: { site: Site }): Promise<HoldfastError> {
   })
 }
 
-/** What was written for this very site: fencing the other one would isolate the healthy side and prove nothing. */
+/** Returns the fence command of exactly this site. The other site's command would isolate the healthy host. */
 function commandFor(config: Services['config'], group: string, site: string) {
   return groupOf(config, group).fence.find((one) => one.type === 'command' && one.site === site) as CommandFenceConfig | undefined
 }
 
+/** The failover activities that run on the control queue. */
 export type PairActivities = ReturnType<typeof createPairActivities>

@@ -1,17 +1,22 @@
-/** Which host a source lives on now: a pair's source moves with its primary. */
+/** Decides which host runs the activities of a source. A source in a failover group moves with the primary. */
 import { type Config, type FailoverGroupConfig, isPostgres, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import { readPosition, withSite } from '../src/failover/database/site.ts'
 import { sourceOf } from './services.ts'
 import { siteOf } from './sites.ts'
 
+/** Returns the name and configuration of the failover group that a source belongs to, if any. */
 export function groupOfSource(config: Config, source: string): [string, FailoverGroupConfig] | undefined {
   const configured = config.sources[source]
   const named = configured && isPostgres(configured) ? configured.group : undefined
   return Object.entries(config.failoverGroups).find(([name, group]) => name === named || group.source === source)
 }
 
-/** The site that takes writes at this moment. Throws SOURCE_UNREACHABLE where none or both do: nobody may guess then. */
+/**
+ * Returns the name of the site that currently accepts writes.
+ *
+ * @throws SOURCE_UNREACHABLE if no site or both sites accept writes.
+ */
 export async function primarySite(group: FailoverGroupConfig): Promise<string> {
   const asked = await askSites(group)
   const primaries = asked.filter((one) => one.primary)
@@ -31,8 +36,8 @@ export async function primarySite(group: FailoverGroupConfig): Promise<string> {
 }
 
 /**
- * Where what needs only the repository is done: beside the primary, and where none or both take writes on a side that
- * answers, the configured host first. An outage is when a copy is wanted most.
+ * Selects the site for work that needs only the repository: the primary, if there is exactly one. Otherwise selects a reachable site,
+ * preferably on the configured host, because restores must work during an outage.
  */
 async function repositorySite(group: FailoverGroupConfig, configured: string | undefined): Promise<string | undefined> {
   const asked = await askSites(group)
@@ -44,8 +49,10 @@ async function repositorySite(group: FailoverGroupConfig, configured: string | u
 }
 
 /**
- * Where a restore over a pair begins: on the side that takes writes; where none does, on the one that is no standby, and
- * where neither answers as one, at home. Throws SOURCE_UNREACHABLE where both take writes.
+ * Selects the site for a restore in place: the primary, or else the site that is not the standby. If the roles do not decide it, selects
+ * the configured primary site.
+ *
+ * @throws SOURCE_UNREACHABLE if both sites accept writes.
  */
 async function siteToRestore(group: FailoverGroupConfig): Promise<string> {
   const asked = await askSites(group)
@@ -58,7 +65,7 @@ async function siteToRestore(group: FailoverGroupConfig): Promise<string> {
 interface Asked {
   site: string
   primary: boolean
-  /** Why it does not answer. */
+  /** The connection error, or an empty string if the site responded. */
   why: string
 }
 
@@ -74,7 +81,11 @@ function askSites(group: FailoverGroupConfig): Promise<Asked[]> {
   )
 }
 
-/** The host for work on the live source. Throws SOURCE_UNREACHABLE where a pair has no side that takes writes, or two. */
+/**
+ * Returns the host for work on the live source, or undefined if any data worker can do it.
+ *
+ * @throws SOURCE_UNREACHABLE if the failover group of a `postgres-physical` source has no primary, or two.
+ */
 export async function currentHost(config: Config, name: string): Promise<string | undefined> {
   const source = sourceOf(config, name)
   const pair = groupOfSource(config, name)
@@ -82,22 +93,22 @@ export async function currentHost(config: Config, name: string): Promise<string 
   return pair ? pair[1].sites[await primarySite(pair[1])]?.host : source.host
 }
 
-/** The host for a restore over the live source: an outage is when that may be wanted. */
+/** Returns the host for a restore in place. Also works while a failover group has no primary. */
 export async function hostToRestore(config: Config, name: string): Promise<string | undefined> {
   const pair = pairOf(config, name)
   return pair ? pair[1].sites[await siteToRestore(pair[1])]?.host : sourceOf(config, name).host
 }
 
-/** The failover group whose sides are the source itself: a dump of a database leaves them what they are. */
+/** Returns the failover group of a `postgres-physical` source. Other drivers do not replace a whole site when they restore. */
 export const pairOf = (config: Config, name: string): [string, FailoverGroupConfig] | undefined =>
   sourceOf(config, name).driver === 'postgres-physical' ? groupOfSource(config, name) : undefined
 
-/** The side that a physical source of a pair is on this host. */
+/** Returns the site on `host`, if the source is a `postgres-physical` source in a failover group. */
 export function sideAt(config: Config, name: string, host: string | undefined): SiteConfig | undefined {
   return Object.values(pairOf(config, name)?.[1].sites ?? {}).find((one) => one.host === host)
 }
 
-/** The host for work that needs only the repository; there is one whatever state a pair is in. */
+/** Returns the host for work that needs only the repository. Works in any state of a failover group. */
 export async function repositoryHost(config: Config, name: string): Promise<string | undefined> {
   const source = sourceOf(config, name)
   const pair = groupOfSource(config, name)
@@ -106,7 +117,7 @@ export async function repositoryHost(config: Config, name: string): Promise<stri
   return (site !== undefined && pair?.[1].sites[site]?.host) || source.host
 }
 
-/** Every host where work of this source may have left something; none where any data worker does it. */
+/** Lists all hosts that may have files of this source. Empty if any data worker runs its activities. */
 export function hostsOfSource(config: Config, name: string): string[] {
   const source = sourceOf(config, name)
   if (source.driver !== 'postgres-physical') return source.host ? [source.host] : []
@@ -114,7 +125,10 @@ export function hostsOfSource(config: Config, name: string): string[] {
   return [...new Set([source.host, ...sites.map(({ host }) => host)])]
 }
 
-/** A physical source of a pair, as it is on one of its sites; as it is configured on any other host. */
+/**
+ * Returns the configuration of a source on `host`. On a site of its failover group, the site's paths and service commands override the
+ * source's settings.
+ */
 export function sourceAt(config: Config, name: string, host: string | undefined): SourceConfig {
   const source = sourceOf(config, name)
   const site = sideAt(config, name, host)

@@ -1,4 +1,4 @@
-/** Everything that is decided before anybody approves: who moves where, what speaks against it, how far behind. */
+/** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
 import { blake3 } from '@napi-rs/blake-hash'
 import type { FailoverGroupConfig, TrafficConfig } from '../src/config/schema.ts'
 import type { PairMode, PairPlan, SiteFacts } from '../src/contract/failover.ts'
@@ -17,11 +17,12 @@ import { withProgress } from './context.ts'
 import type { Services } from './services.ts'
 import { groupOf, siteOf } from './sites.ts'
 
+/** The state of each site, by site name. */
 export type Facts = Record<string, SiteFacts>
 
 export function createPlanActivities({ config }: Pick<Services, 'config'>) {
   return {
-    /** Everything that is decided before anybody approves: who moves where, what speaks against it, how far behind. */
+    /** Returns the plan that operators approve. Its `hash` identifies it in approvals. Changes nothing. */
     async planSwitch({ group, mode, facts }: { group: string; mode: PairMode; facts: Facts }): Promise<PairPlan> {
       return withProgress(async ({ signal }) => {
         const found = groupOf(config, group)
@@ -32,14 +33,14 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
         const shown = showLag(lag, facts, judged, archiveOf(config, found, old) !== undefined)
         const findings = [...judged.findings]
         if (mode === 'planned' || mode === 'unplanned') findings.push(...leftSlots({ from, to, facts, own: found.database.slot }))
-        // Not in an unplanned one: nothing of it would change what is to be done, and each look costs time.
+        // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
         if (mode === 'planned') findings.push(...(await sayServers([old, await siteOf(found, to, signal)], facts)))
         if ((mode === 'planned' || mode === 'rebuild') && !lag.streaming)
           findings.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
         if ((mode === 'planned' || mode === 'unplanned') && lag.held)
-          // Nobody would be served while the old side is fenced and this one does not get there.
+          // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced primary.
           findings.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${lag.held}` })
-        // A rebuild moves nobody: a name server that is down is no reason to touch a standby that streams.
+        // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
         const moved = mode === 'rebuild' ? [] : found.traffic
         const traffic = await Promise.all(moved.map((one) => lookAtTraffic(one, signal)))
         findings.push(...traffic.flatMap((one) => one.findings))
@@ -85,7 +86,9 @@ async function sayServers(sites: Site[], facts: Facts): Promise<PairPlan['findin
   return found.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
 }
 
-/** A server may answer although the worker on its host does not: then its side is no reason for a failover. */
+/**
+ * Probes the database port of each site whose worker is unreachable. A stopped worker does not justify a failover if the server still runs.
+ */
 async function withListening(group: FailoverGroupConfig, facts: Facts, signal: AbortSignal): Promise<Facts> {
   const looked = Object.entries(facts).map(async ([name, side]) => {
     if (side.reachable) return [name, side] as const
@@ -96,8 +99,8 @@ async function withListening(group: FailoverGroupConfig, facts: Facts, signal: A
 }
 
 /**
- * A primary that is down is no lag where its log can be read, an archive takes it and the standby is of its timeline: it
- * is drained before anybody is promoted, and the run waits for an operator where the standby does not get there.
+ * Summarizes the lag for the plan. A stopped primary counts as known lag if its WAL is readable, an archive exists and the standby is on
+ * the same timeline. That WAL is drained before the promotion, and the run waits for an operator if the standby cannot replay it.
  */
 function showLag(lag: Lag, facts: Facts, { from, to }: Judged, archived: boolean): PairPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn } = lag
@@ -114,7 +117,10 @@ function showLag(lag: Lag, facts: Facts, { from, to }: Judged, archived: boolean
   return { ...at, known: false, text: `unknown lag: ${lag.why ?? 'no answer'}` }
 }
 
-/** A name server that is down must not hold back the fence: it is a finding, and the record is looked at again when it moves. */
+/**
+ * Reads a DNS record and runs its checks. Failures do not block the plan, because an unreachable name server must not delay fencing. The
+ * record is read again when it is updated.
+ */
 async function lookAtTraffic(
   config: TrafficConfig,
   signal: AbortSignal,

@@ -1,4 +1,4 @@
-/** A recovery point is good because a restore of it was compared, and for no other reason. */
+/** Verifies a recovery point by checking its objects or by restoring and comparing it, and records the result. */
 import { mkdir, rm } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
@@ -24,12 +24,14 @@ interface ProofInput {
   runId: string
 }
 
+/** Creates the activities that select, retrieve and verify recovery points. */
 export function createProofActivities(services: Services) {
   const { config } = services
   return {
     ...createFindPoint(services),
     ...createThaw(services),
 
+    /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
     async proveRestore(input: ProofInput): Promise<VerificationResult> {
       return withProgress(async (context) => {
         const { store, catalog } = await openSource(services, input.source, input.repository)
@@ -86,9 +88,9 @@ export function createProofActivities(services: Services) {
     const source = sourceOf(config, input.source)
     const driver = await driverHere()
     const root = services.scratchRoot(source)
-    // The end of the run's id: a socket's path has room for 107 bytes.
+    // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
     const dirOf = (attempt: number) => join(root, `proof-${input.runId.slice(-12)}-${attempt}`)
-    // What an earlier try left goes first; one that is only frozen finds its folder gone and fails.
+    // Removes the directories of earlier attempts. A stale attempt that resumes then fails.
     for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: dirOf(earlier) })
     const dir = dirOf(context.attempt)
     await mkdir(dir, { recursive: true, mode: 0o755 })
@@ -112,8 +114,8 @@ export function createProofActivities(services: Services) {
 }
 
 /**
- * A fault of the recovery point is recorded as a failed check; a fault of the worker is only thrown. `details.isDataAtFault` tells
- * them apart where the code cannot. Damaged and missing objects are left to the workflow, which looks for a replica.
+ * Returns a fault of the recovery point as a failed check, and rethrows a fault of the worker. `details.isDataAtFault` distinguishes them
+ * if the error code does not. Errors about damaged or missing objects are rethrown, so that the workflow falls back to a replica.
  */
 function orRefused(error: unknown): { refused: Assertion } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error
@@ -121,10 +123,11 @@ function orRefused(error: unknown): { refused: Assertion } {
   return { refused: { name: 'restore', ok: false, expected: 'everything comes back', actual: error.message } }
 }
 
-/** A question without a name is called by its own words. */
+/** Derives a name from the values of an unnamed check. */
 function nameOf<T extends { name?: string | undefined }>(assertion: T): T & { name: string } {
   const { name, ...question } = assertion
   const words = Object.values(question).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
   return { ...assertion, name: name ?? words.join(' ') }
 }
+/** The activities that select, retrieve and verify recovery points. */
 export type ProofActivities = ReturnType<typeof createProofActivities>

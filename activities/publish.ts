@@ -1,4 +1,4 @@
-/** From captured to published, or to nothing: what the store has is asked for, the manifest comes last. */
+/** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
 import { parseKey } from '../src/catalog/keys.ts'
 import { readStaged, type Staged } from '../src/catalog/staged.ts'
 import { recipientsOf } from '../src/config/recipients.ts'
@@ -14,7 +14,7 @@ interface Place {
   source: string
   id: string
 }
-/** Which try captured it, and what its record must still be: the repository is writable by others. */
+/** Identifies the staging record of one attempt. The digest detects tampering, because others can write to the repository. */
 interface Staging {
   attempt: number
   digest: string
@@ -29,14 +29,18 @@ interface PublishInput extends Place, Staging {
   runId: string
 }
 
-/** What no run of this source has touched for so long nobody comes back for: it has one backup at a time. */
+/** Age after which unpublished objects count as orphans. A source has only one backup at a time. */
 const FORGOTTEN_MS = 24 * 3600 * 1000
 
 export function createPublishActivities(services: Services) {
   const { config } = services
   const open = (source: string) => openSource(services, source)
   return {
-    /** Asks the store what it really has: size and its own whole-object checksum of each artifact. */
+    /**
+     * Compares the size and whole-object checksum of each artifact with the values that the store reports.
+     *
+     * @throws INTEGRITY if an object is missing or differs.
+     */
     async checksum({ source, id, attempt, digest }: Place & Staging) {
       const { store } = await open(source)
       const { artifacts } = await readStaged(store, { source, id, attempt, digest })
@@ -60,12 +64,14 @@ export function createPublishActivities(services: Services) {
       return { objects: artifacts.length, bytes: artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0) }
     },
 
-    /** Makes it a recovery point: the manifest, last, only where none stands. Also returns the source's unaccepted shrink, if any. */
+    /**
+     * Creates the recovery point by writing its manifest, unless the manifest exists. Also returns the source's unaccepted shrink, if any.
+     */
     async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
       const { source, id, attempt, digest, kind } = input
       const { store, catalog } = await open(source)
       const staged = await readStaged(store, { source, id, attempt, digest }).catch(async (error) => {
-        // A first try that published and was killed before it could say so has removed what was staged.
+        // An earlier attempt may have published the manifest and removed the staging record before it was killed.
         if (await catalog.hasManifest(source, id)) return undefined
         throw error
       })
@@ -120,7 +126,7 @@ export function createPublishActivities(services: Services) {
       return { id, ...(guard.shrink && { shrink: guard.shrink }) }
     },
 
-    /** Undoes an unpublished point: its objects and its uploads. A published one is left alone. */
+    /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
     async discard({ source, id }: Place): Promise<void> {
       const { catalog } = await open(source)
       await catalog.discard(source, id)
@@ -136,14 +142,18 @@ function countItems({ counts, content }: Staged): Record<string, number> {
   )
 }
 
-/** Points whose objects are among its artifacts. */
+/** Returns the ids of the other recovery points whose objects this backup reuses. */
 function ownersOf(id: string, artifacts: readonly Artifact[]): string[] {
   const owners = new Set(artifacts.flatMap(({ key }) => parseKey(key)?.id ?? []))
   owners.delete(id)
   return [...owners].sort()
 }
 
-/** The points that it needs. On a backup that is of no point, none would hold what it needs, nor keep it from going. */
+/**
+ * Maps the labels of the engine backups that this backup depends on to recovery point ids.
+ *
+ * @throws INTEGRITY if a label has no recovery point, because retention could not protect that backup.
+ */
 function parentsOf(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {
     const point = points.find((one) => one.label === label)

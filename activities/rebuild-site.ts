@@ -1,4 +1,4 @@
-/** Steps that make a fenced side a standby again: what only it has is exported first, and nothing is changed before that. */
+/** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
 import { recipientsOf } from '../src/config/recipients.ts'
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import type { LostWrites } from '../src/contract/failover.ts'
@@ -27,13 +27,13 @@ import { type Place, placeAt, siteOf, stopTimeout } from './sites.ts'
 interface Against extends Place {
   primary: string
   epoch: number
-  /** Nobody needs what it had: all of it came from its primary. */
+  /** True if all data of the site came from the primary, so it need not be preserved. */
   worthless?: boolean
 }
 
 interface Rebuilt {
   method: 'none' | 'rewind' | 'reclone'
-  /** Folder of the old data. */
+  /** The directory that holds the old data. */
   kept?: string
 }
 
@@ -80,7 +80,11 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
       })
     },
 
-    /** Nobody starts it until it is rebuilt. Throws NOT_READY where it takes writes. */
+    /**
+     * Fences a standby, so that it cannot start until it is rebuilt.
+     *
+     * @throws NOT_READY if the site accepts writes.
+     */
     async retireStandby(input: Place & { epoch: number }): Promise<void> {
       await withProgress(async (context) => {
         const { group, site } = await placeAt(config, input, context.signal)
@@ -99,7 +103,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
       })
     },
 
-    /** Of a side that does not run: what it may have that its primary has not. */
+    /** Reports whether a stopped site has no data, the data of a standby, or data that the primary may lack. */
     async lookAtRetired(input: Place & { primary: string }): Promise<{ had: Had }> {
       return withProgress(async (context) => {
         const { group, site } = await placeAt(config, input, context.signal)
@@ -107,7 +111,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
       })
     },
 
-    /** Whether the primary has gone another way than what is there: a restore has come between them. */
+    /** Checks whether the primary has diverged from this site, which happens when the primary is restored in place. */
     async isApart(input: Place & { primary: string }): Promise<{ apart: boolean }> {
       return withProgress(async (context) => {
         const { group, site } = await placeAt(config, input, context.signal)
@@ -115,7 +119,7 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
       })
     },
 
-    /** After a clean switch: the demoted side streams from the new primary, no rewind needed. */
+    /** Makes the old primary stream from the new primary after a clean switchover, which needs no rewind. */
     async rejoinStandby(input: Against): Promise<void> {
       await withProgress(async (context) => {
         const { site, primary, epoch } = await against(config, input, context)
@@ -129,14 +133,14 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
     }: Place & { primary: string; epoch: number; timeoutMs?: number }): Promise<{ streaming: boolean; slot: string }> {
       return withProgress(async (context) => {
         const { site, primary, epoch } = await against(config, input, context)
-        // A slot that was dropped, or given up for being idle, is no reason to copy a standby whose WAL is still there.
+        // Recreates a slot that was dropped or invalidated. The standby needs no new clone as long as its WAL still exists.
         await ensureSlot(primary)
         const { streaming, slot } = await awaitStreaming(primary, site, { timeoutMs, epoch })
         return { streaming, slot }
       })
     },
 
-    /** Of a site that streams. Gives the folder of a copy that stays because not all of it is exported. */
+    /** Deletes the old data of a site that streams again. Returns the directory if it is kept because the export was incomplete. */
     async removeKept(input: Place): Promise<{ kept?: string }> {
       return withProgress(async (context) => {
         const kept = await removeExported((await placeAt(config, input, context.signal)).site)
@@ -146,7 +150,10 @@ export function createRebuildActivities(services: Pick<Services, 'config' | 'sto
   }
 }
 
-/** A standby has nothing of its own but what an earlier failback kept of it and did not export; undefined where it has none. */
+/**
+ * Returns the divergence point from which to export, or undefined if there is nothing to export. A standby can only have unexported old
+ * data from an earlier failback.
+ */
 async function forkToExport(site: Site, primary: Site): Promise<Fork | undefined> {
   if ((await inspectSite(site)).role !== 'standby') return findFork(site, primary)
   const left = await unexported(foldersOf(site.dataDir))
@@ -154,8 +161,8 @@ async function forkToExport(site: Site, primary: Site): Promise<Fork | undefined
 }
 
 /**
- * A host that was unreachable during the failover may have segments that no archive has, and a rebuild removes them. Gives
- * what is wrong where they cannot be sent.
+ * Archives pending WAL before a rebuild deletes it. A host that was unreachable during the failover may have such segments. Returns a
+ * warning if this fails.
  */
 async function sendWaiting(site: Site, archive: PairArchive | undefined): Promise<string | undefined> {
   if ((await pidsOf(site)).length > 0) return undefined
@@ -191,7 +198,10 @@ async function against(config: Config, place: Against, context: RunningContext) 
   }
 }
 
-/** Into the repository of the pair's source: encrypted rows, beside the points and never taken for one. */
+/**
+ * Creates the sink for exported rows. They are stored encrypted in the repository of the group's source, under a prefix that is not a
+ * recovery point id.
+ */
 async function lostSink(
   { config, store }: Pick<Services, 'config' | 'store'>,
   group: FailoverGroupConfig,

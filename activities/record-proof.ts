@@ -16,11 +16,11 @@ interface FailedRestore {
 }
 
 /**
- * Marks a recovery point as failed if the error of a restore is certainly its fault. The next restore then skips it, and the next
- * copy run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not recorded.
- * This is the only place where a restore records damage.
+ * Marks a recovery point as failed if it certainly caused the error of a restore. The next restore then skips it, and the next replication
+ * run replaces a damaged replica. Errors that a live server, a recovery target or the worker may have caused are not recorded. This is the
+ * only function through which a restore records damage.
  *
- * @returns The error to throw. Its message says so if the mark could not be written.
+ * @returns The error to throw. If the mark could not be written, the message includes that.
  */
 export async function blamePoint(services: Services, context: RunningContext, error: unknown, restore: FailedRestore): Promise<unknown> {
   if (!(error instanceof HoldfastError)) return error
@@ -45,7 +45,7 @@ export async function blamePoint(services: Services, context: RunningContext, er
   return new HoldfastError(code, message, { ...(object !== undefined && { object }), details, next, retryable: false, cause: error })
 }
 
-/** The record counts as a failed verification, until one of this `depth` or a deeper one passes. */
+/** Writes a record that counts as a failed verification until a verification of at least this `depth` passes. */
 async function recordFailure(
   services: Services,
   { workflowId, runId }: RunningContext,
@@ -75,7 +75,10 @@ async function recordFailure(
   if (writeError) throw writeError
 }
 
-/** A stored object of this recovery point is certainly not what was written. INTEGRITY alone may also mean a key or a live server. */
+/**
+ * Returns true if the error reports damage to a stored object of this recovery point. The code INTEGRITY alone may also refer to a key or a
+ * live server.
+ */
 const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: HoldfastError): boolean =>
   details['isDamaged'] === true && (object === reference?.stanza || artifacts.some(({ key }) => key === object))
 

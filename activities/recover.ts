@@ -1,4 +1,4 @@
-/** Bringing data back: a copy at one moment beside the live database, or a point in its place. */
+/** Activities that select a base backup, recover it to a point in time, and find and discard restored instances. */
 import type { PitrTarget } from '../src/contract/inputs.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
@@ -18,17 +18,18 @@ interface RecoverInput {
   into: string
   tables: string[]
   base: Base
-  /** Where that is, where it is not the one of the source. */
+  /** The replica repository of the base backup, if it is not read from the source's own repository. */
   repository?: string
   instance: string
   workflowId: string
   runId: string
 }
 
+/** Creates the activities for point-in-time recovery and for managing restored instances. */
 export function createRecoverActivities(services: Services) {
   const { config } = services
   return {
-    /** Which point a recovery begins with, and where it is taken from: that of its source as long as it can. */
+    /** Selects the base backup and its repository. Prefers the source's own repository. */
     async planRecovery(wish: BaseWish): Promise<Base & InPlace> {
       return withProgress(({ host }) => findBase(services, wish, host))
     },
@@ -90,12 +91,15 @@ export function createRecoverActivities(services: Services) {
       })
     },
 
-    /** Where instances of a source may be: on the hosts of both sides, since the primary moves and they do not. */
+    /**
+     * Lists the hosts that may have instances of a source. In a failover group these are both sites, because instances do not move with the
+     * primary.
+     */
     async hostsOf({ source }: { source: string }): Promise<{ hosts: string[] }> {
       return { hosts: hostsOfSource(config, source) }
     },
 
-    /** Whether this host has the instance, of whichever try. */
+    /** Checks whether this host has the instance, from any attempt. */
     async findInstance({ source, instance }: { source: string; instance: string }): Promise<{ found: boolean }> {
       return { found: (await instanceFolders(instanceDir(services, source, instance))).length > 0 }
     },
@@ -107,4 +111,5 @@ export function createRecoverActivities(services: Services) {
     },
   }
 }
+/** The activities for point-in-time recovery and for managing restored instances. */
 export type RecoverActivities = ReturnType<typeof createRecoverActivities>

@@ -1,4 +1,4 @@
-/** A recovery point brought back: checked before anything is touched, made aside, then swapped in. */
+/** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
 import { withOmissions } from '../src/drivers/common/confirm.ts'
 import { isPostgres, type SourceConfig } from '../src/config/schema.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
@@ -18,7 +18,7 @@ import { openSource, type Services, sourceOf } from './services.ts'
 interface Point {
   source: string
   id: string
-  /** Another one than that of the source. */
+  /** A replica repository. Defaults to the source's own repository. */
   repository?: string | undefined
 }
 interface Wanted extends Point {
@@ -26,6 +26,7 @@ interface Wanted extends Point {
   choice?: RestoreChoice
 }
 
+/** Creates the activities of the restore workflow. */
 export function createRestoreActivities(services: Services) {
   const { config } = services
   const read = async ({ source, id, repository }: Point) => {
@@ -47,7 +48,10 @@ export function createRestoreActivities(services: Services) {
     return driver.live
   }
   return {
-    /** Everything that refuses a restore, before anything is touched. */
+    /**
+     * Validates the request before anything changes. For a restore in place, also checks the confirmation and returns the fingerprint of
+     * the live system.
+     */
     async checkRestore({
       target,
       confirm,
@@ -56,18 +60,18 @@ export function createRestoreActivities(services: Services) {
     }: Point & { target: 'beside' | 'live'; confirm?: string; choice?: RestoreChoice }): Promise<{
       fingerprint: string
       around?: Surroundings
-      /** What is asked once everything is in its place. */
+      /** Names of the checks to run after the commit. */
       afterwards?: string[]
     }> {
       const { source } = place
       const { tables, ...ofDriver } = choice
       if (tables) requireTables(sourceOf(config, source), source, target)
-      // Before the point is read: what no restore of this source would do is refused, whichever repository is away.
+      // Runs before the manifest is read, so that an unsupported restore is refused even if the repository is unreachable.
       const over = target === 'live' ? await live(source, hostHere()) : undefined
       const { manifest, artifacts } = await read(place)
       if (Object.keys(ofDriver).length > 0) refuseUnknown(await services.repositoryDriver(source), source, ofDriver)
       if (!over) return { fingerprint: '' }
-      // A moment of seconds ago would be refused as out of range.
+      // Without a WAL switch, a target from a few seconds ago would be refused as out of range.
       if (choice.to !== undefined) await switchWal(services, source)
       await withProgress((context) => over.check(manifest, confirm ?? '', choice, { context, source: artifacts(context.signal) })).catch(
         (error: unknown) => {
@@ -81,11 +85,12 @@ export function createRestoreActivities(services: Services) {
       return { fingerprint: await over.fingerprint(choice), ...(around && { around }), ...(afterwards && { afterwards }) }
     },
 
-    /** Throws where it is not well. */
+    /** Runs one of the driver's checks after a restore in place. Throws if the check fails. */
     async askAfterwards({ source, name }: { source: string; name: string }): Promise<void> {
       await withProgress(async (context) => (await live(source, context.host)).afterwards?.find((one) => one.name === name)?.run(context))
     },
 
+    /** Restores to a new instance, or stages the data for a restore in place. */
     async restoreAside({
       source,
       id,
@@ -112,6 +117,7 @@ export function createRestoreActivities(services: Services) {
       })
     },
 
+    /** Commits a restore in place: replaces the live data with the staged data. */
     async swapIn({
       source,
       id,
@@ -130,6 +136,7 @@ export function createRestoreActivities(services: Services) {
       })
     },
 
+    /** Rolls back a restore in place by removing the staged data. */
     async removeAside({ source, id, repository, instance, choice = {} }: Wanted): Promise<void> {
       await withProgress(async ({ host }) => {
         const { manifest } = await read({ source, id, repository })
@@ -145,7 +152,7 @@ interface Beside extends Wanted {
   choice: RestoreChoice
 }
 
-/** To a new instance, which runs until somebody discards it. */
+/** Restores to a new instance, which runs until it is discarded. */
 async function restoreBeside(services: Services, context: RunningContext, beside: Beside): Promise<RestoreReport> {
   const { source, id, manifest, stored, choice } = beside
   const { host } = context
@@ -179,7 +186,7 @@ function requireTables(config: SourceConfig, source: string, target: 'beside' | 
     })
 }
 
-/** Ignored, a choice would let somebody believe that it was heeded. */
+/** Rejects options that the driver does not support. If they were ignored, the user would assume that they had been applied. */
 function refuseUnknown({ kind, capabilities }: Pick<SourceDriver, 'kind' | 'capabilities'>, source: string, choice: RestoreChoice): void {
   const known: readonly string[] = capabilities.choices ?? []
   const unknown = Object.keys(choice).find((key) => !known.includes(key))
@@ -189,4 +196,5 @@ function refuseUnknown({ kind, capabilities }: Pick<SourceDriver, 'kind' | 'capa
     next: known.length > 0 ? `leave it out; the driver has ${known.join(', ')}` : 'leave it out: the whole recovery point is restored',
   })
 }
+/** The activities of the restore workflow. */
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>

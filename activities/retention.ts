@@ -1,4 +1,4 @@
-/** What may go, and its going: the engine's own files first asked for, the manifest always first to disappear. */
+/** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import { hasManualHold } from '../src/catalog/summary.ts'
 import { copiedLogs, keptLogs } from '../src/config/logs.ts'
 import { retentionRules } from '../src/config/retention-rules.ts'
@@ -20,6 +20,7 @@ import { type RepositoryDriver, repositoryOf, type Services, sourceOf } from './
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
+/** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
 export function createRetentionActivities(services: Services) {
   const { config } = services
   const catalogOf = (source: string, copies?: string) => services.catalog(repositoryOf(config, source, copies))
@@ -35,7 +36,12 @@ export function createRetentionActivities(services: Services) {
 
     planRetention: ({ source, repository }: { source: string; repository?: string }) => planOf(services, source, repository),
 
-    /** Throws POINT_PROTECTED for the last good point, one that another needs, and a held one. */
+    /**
+     * Checks that a recovery point may be deleted, and returns its engine label if it has one.
+     *
+     * @throws NOT_FOUND if it does not exist.
+     * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
+     */
     async mayDelete({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
       const points = await (await catalogOf(source, repository)).listPoints(source)
       const point = points.find((one) => one.id === id)
@@ -70,7 +76,10 @@ export function createRetentionActivities(services: Services) {
       return point.label === undefined ? {} : { label: point.label }
     },
 
-    /** Deletes what the report lists, but for what its window needs after all. Safe to repeat: what is gone stays gone. */
+    /**
+     * Deletes the planned recovery points, except base backups that the recovery window needs. Idempotent. The result lists the recovery
+     * points that turned out to be locked, held or needed.
+     */
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
         const { source, repository } = planned
@@ -88,7 +97,8 @@ export function createRetentionActivities(services: Services) {
             held.push(id)
             continue
           }
-          // Asked before the manifest goes: what the engine then refused to remove would be nobody's.
+          // Checked before the manifest is deleted. If the engine later refused the deletion, its backup would be left without a recovery
+          // point.
           const by = label === undefined ? [] : ((await driver.dependentsOf?.(label)) ?? [])
           if (by.length > 0) {
             needed.push({ id, by })
@@ -100,14 +110,17 @@ export function createRetentionActivities(services: Services) {
           })
           if (!result) held.push(id)
           else if (result.locked.length > 0) locked.push(id)
-          // By the label of the report: a try that was killed right here finds no manifest any more.
+          // Uses the label from the plan, because the manifest no longer exists if this step is retried.
           else if (label !== undefined) await driver.expirePoint?.(label)
         }
         return { ...report, locked, held, ...(needed.length > 0 && { needed }) }
       })
     },
 
-    /** Its time is of the run: a second try finds the note of the first, and one that comes late stands before what was said since. */
+    /**
+     * Places or releases a hold, or accepts a shrink. The workflow supplies `at`, so a retry is idempotent and a late attempt sorts before
+     * newer records.
+     */
     async holdPoint({ repository, acceptShrink: isAcceptance, ...said }: HoldRequest): Promise<void> {
       const { source, id } = said
       const catalog = await catalogOf(source, repository)
@@ -132,13 +145,16 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
   })
 }
 
-/** Where replay to a moment begins depends on timelines and holes in the log, which only its archive knows. */
+/**
+ * Keeps the base backups that the point-in-time window needs. Only the driver can identify them, because that depends on timelines and gaps
+ * in the WAL archive.
+ */
 async function withoutBases(services: Services, report: RetentionReport, { findBases }: RepositoryDriver): Promise<RetentionReport> {
   const { source, pitrWindow: window } = report
   if (window === undefined || !findBases) return report
   const { points } = await knownOf(services, source)
   const bases = await findBases({ window, points })
-  // An engine that keeps its backups itself gives them labels of its own.
+  // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
   const stay = report.delete.filter(isBase).map(({ id }) => ({ id, reasons: [`recovery to any moment of the last ${window} needs it`] }))
   return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
@@ -171,7 +187,7 @@ async function planOf(services: Services, source: string, repository: string | u
   }
 }
 
-/** Its archive, its log and its snapshots are where the source is: their time goes by the points of there. */
+/** Returns the retention settings for WAL and host snapshots, which apply when the source's own repository is pruned. */
 function besidePoints(config: Config, source: SourceConfig): Pick<RetentionReport, 'pitrWindow' | 'keepLogs' | 'keepSnapshots'> {
   const window = windowOf(source)
   const logs = keptLogs(config, source)
@@ -183,11 +199,12 @@ function besidePoints(config: Config, source: SourceConfig): Pick<RetentionRepor
   }
 }
 
-/** Of its log what was copied there. */
+/** Returns the retention settings for the WAL that is replicated to this repository. */
 function besideCopies(config: Config, source: SourceConfig, repository: string): Pick<RetentionReport, 'repository' | 'keepLogs'> {
   const copied = copiedLogs(config, source, repository)
   const logs = keptLogs(config, source).filter(({ archive }) => copied.includes(archive))
   return { repository, ...(logs.length > 0 && { keepLogs: logs }) }
 }
 
+/** The activities for retention, deletion and holds. */
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>

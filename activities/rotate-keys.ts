@@ -1,4 +1,3 @@
-/** Keys that are wrapped anew for the recipients of today: by notes beside the points, so that no payload is moved. */
 import type { Catalog } from '../src/catalog/catalog.ts'
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { openFor, ownEncrypted } from '../src/catalog/rotated.ts'
@@ -18,24 +17,26 @@ import { openSource, type Services, sourceOf } from './services.ts'
 type Frozen = NonNullable<RotationReport['frozen']>[number]
 type Problem = RotationReport['problems'][number]
 
-/** Points that a report names. */
+/** Maximum number of ids and problems that a report lists. */
 const MOST = 20
-/** Points that one run thaws: each is a few events in its history. The next run goes on. */
+/** Limit per run, because each retrieval adds events to the workflow history. The next run continues. */
 const MOST_THAWED = 500
 
+/** Creates the key rotation activity. It stores re-wrapped file keys in key notes next to each recovery point, so no data is rewritten. */
 export function createRotation(services: Services) {
   const { config } = services
   const { identityFile } = config.encryption
 
   return {
-    /** Wraps the keys of each point for the recipients of today, where one of them cannot read it. Moves no payload. */
+    /** Re-wraps the keys of every recovery point that at least one current recipient cannot decrypt. */
     async rotateKeys({ source, dryRun, thaw = false }: { source: string; dryRun: boolean; thaw?: boolean }): Promise<RotationReport> {
       return withProgress(async (context) => {
         const recipients = recipientsOf(config.encryption)
         for (const recipient of recipients) recipientBytes(recipient)
         const done: Done = { points: [], rotated: [], problems: [], frozen: [], thaw }
         const seen = new Set<string>()
-        // A copy of a point is given its notes by the next copy run; what only a copy is left of is given them there.
+        // The next replication run copies key notes to the replicas. Only recovery points that exist solely in a replica are rotated in
+        // that repository.
         for (const repository of placesOf(config, source)) {
           const at = repository === undefined ? { source } : { source, repository }
           const { store, catalog } = await openSource(services, source, repository)
@@ -61,7 +62,7 @@ export function createRotation(services: Services) {
     },
   }
 
-  /** Each try sees what an earlier one has noted, and goes on after it. */
+  /** Rotates the keys in one repository. A retry skips the recovery points that an earlier attempt has finished. */
   async function rotateIn(place: Wrapping, archives: ReadonlyMap<string, string>, dryRun: boolean, done: Done): Promise<void> {
     const { at, catalog, recipients, context } = place
     const { points, problems } = await surveyKeys(catalog, at, [...archives.keys()])
@@ -103,7 +104,7 @@ export function createRotation(services: Services) {
 
 interface At {
   source: string
-  /** One that has copies of it. */
+  /** A replica repository. Defaults to the source's own repository. */
   repository?: string
 }
 
@@ -115,13 +116,13 @@ interface Wrapping {
   context: RunningContext
 }
 
-/** Of all repositories so far. */
+/** Results accumulated over all repositories. */
 interface Done {
   points: Opened[]
   rotated: string[]
   problems: Problem[]
   frozen: Frozen[]
-  /** Whether what is in an archive is going to be thawed. */
+  /** True if the workflow will retrieve recovery points from archive storage classes. */
   thaw: boolean
 }
 
@@ -133,11 +134,11 @@ const frozenOf = ({ id, repository }: Problem, archived: string): Frozen => ({
 
 interface Opened {
   id: string
-  /** For whom. */
+  /** The recipients that can decrypt the recovery point. */
   open: string[]
 }
 
-/** Those of the points that have something encrypted of their own, and those of which nobody can say for whom they open. */
+/** Reads the recipients of each recovery point that has encrypted objects of its own. Unreadable records are returned as problems. */
 async function surveyKeys(catalog: Catalog, at: At, ids: readonly string[]): Promise<{ points: Opened[]; problems: Problem[] }> {
   const { source } = at
   const problems: Problem[] = []
@@ -154,13 +155,14 @@ async function surveyKeys(catalog: Catalog, at: At, ids: readonly string[]): Pro
   return { points: found.flat(), problems }
 }
 
+/** Counts, for each recipient that is no longer configured, the recovery points that it can decrypt. */
 function formerOf(points: readonly Opened[], recipients: readonly string[]): Record<string, number> {
   const counts: Record<string, number> = {}
   for (const one of points.flatMap(({ open }) => open)) if (!recipients.includes(one)) counts[one] = (counts[one] ?? 0) + 1
   return counts
 }
 
-/** From the object's own header, else from what an earlier rotation has left, which no archive keeps. */
+/** Unwraps the file key from the object's own header, or else from a key note. Key notes are never moved to an archive storage class. */
 async function keyOf(
   store: Store,
   { key }: Artifact,
@@ -185,7 +187,7 @@ async function keyOf(
 
 const STANDING: readonly string[] = ['KEY_WRONG', 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND', 'POINT_ARCHIVED']
 
-/** What is wrong with this point and with no other; anything else ends the try. */
+/** Converts an error that affects only this recovery point into a reported problem. Rethrows other errors, which fail the attempt. */
 function standing({ source, repository }: At, id: string, error: unknown): Problem {
   if (!(error instanceof HoldfastError) || !STANDING.includes(error.code)) throw error
   const { code, message } = error
@@ -193,7 +195,7 @@ function standing({ source, repository }: At, id: string, error: unknown): Probl
   return { id, ...(repository !== undefined && { repository }), code, message: code === 'POINT_ARCHIVED' ? thaw : message }
 }
 
-/** The source's own repository, as which none is named, and those of its copies. */
+/** Lists the repositories of a source: `undefined` for its own repository, then the names of its replica repositories. */
 export function placesOf(config: Config, source: string): (string | undefined)[] {
   const [, ...copies] = repositoriesOf(sourceOf(config, source))
   return [undefined, ...copies]

@@ -1,4 +1,4 @@
-/** What activities are given by the worker that wires them. Narrow on purpose: a test passes its own. */
+/** Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement it. */
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../src/catalog/catalog.ts'
 import { placesToLook } from '../src/config/copies.ts'
@@ -9,38 +9,45 @@ import type { Bandwidth } from '../src/pipeline/bandwidth.ts'
 import type { Turns } from '../src/pipeline/turns.ts'
 import type { Store } from '../src/storage/store.ts'
 
-/** What a driver does without its source. */
+/** The operations of a driver that work without the live source. */
 export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'capture' | 'live' | 'switchWal'>
 
-/** What all captures of this worker to one repository share. */
+/** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
 export interface RepositoryLimits {
   bandwidth?: Bandwidth
   turns?: Turns
 }
 
+/** The dependencies of activities. */
 export interface Services {
   config: Config
   client: Client
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
-  /** The driver of a source as it is now: of a pair's, on the side of `host`, else on the one that is primary at this moment. */
+  /** Opens the driver of a source. In a failover group, it uses the site on `host`, or else the current primary. */
   driver(source: string, host?: string): Promise<SourceDriver>
-  /** The same for what needs only the repository, which has to work while no side takes writes: as it is on `host`. */
+  /**
+   * Opens the driver for work that needs only the repository, as configured on `host`. Also works while a failover group has no primary.
+   */
   repositoryDriver(source: string, host?: string): Promise<RepositoryDriver>
-  /** The connection of a PostgreSQL source, with its password; in a failover group, to the primary. */
+  /** Returns the connection string of a PostgreSQL source, including the password. In a failover group, it points to the primary. */
   liveConnection(source: string): Promise<string>
   limits(repository: string): RepositoryLimits
-  /** Folder of this worker for scratch instances. */
+  /** Returns this worker's directory for scratch instances. */
   scratchRoot(source: SourceConfig): string
 }
 
 export { sourceOf }
 
-/** The repository of a source, as a store and as a catalogue; or another one that has copies of its points. */
+/** Opens the store and catalog of a source's own repository, or of the named replica repository. */
 export async function openSource(services: Services, source: string, copy?: string): Promise<{ store: Store; catalog: Catalog }> {
   const repository = repositoryOf(services.config, source, copy)
   return { store: await services.store(repository), catalog: await services.catalog(repository) }
 }
 
-/** Its own where none is named. Throws NOT_FOUND for one that has no copies of it. */
+/**
+ * Returns the name of the source's own repository, or of the named replica repository.
+ *
+ * @throws NOT_FOUND if the source is not replicated to that repository.
+ */
 export const repositoryOf = (config: Config, name: string, copy?: string): string => placesToLook(sourceOf(config, name), name, copy)[0]

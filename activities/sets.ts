@@ -1,4 +1,4 @@
-/** Recovery sets: who is in one, where each stood at the barrier, and the record of what was taken. */
+/** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
 import { setId } from '../src/catalog/sets.ts'
 import { repositoriesOf } from '../src/config/copies.ts'
@@ -12,43 +12,47 @@ import { inTime } from './in-time.ts'
 import { currentHost, hostToRestore } from './placement.ts'
 import { type Services, sourceOf } from './services.ts'
 
+/** A source in a recovery set. `after` names the members that must be restored before it. */
 export interface PlannedMember {
   name: string
   required: boolean
   after: string[]
   host?: string
-  /** The moment that a recovery of the set brings it to, where that is not what its point has. */
+  /** The recovery target for a restore of the set, if replay continues past the recovery point. */
   to?: string
 }
 
 export interface SetPlan {
-  /** In the order of a restore. */
+  /** In restore order. */
   members: PlannedMember[]
   parallel: number
 }
 
-/** What a run says of a member once its backup has ended. */
+/** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
 export type Taken = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
-/** `unread`: why a newer set than the newest that was found may be somewhere. */
+/** `unread` has a warning for each unreadable repository, which may contain a newer set. */
 export type FoundSet = SetRecord & { unread?: string[] }
 
+/** Creates the activities that back up and recover sets. */
 export function createSetActivities(services: Services) {
   const { config } = services
   return {
-    /** `restored`: over what is there; an outage of a pair is no reason not to plan it. */
+    /**
+     * Lists the members and their hosts. With `restored`, plans a restore in place, which also works while a failover group has no primary.
+     */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
       const members = membersOf(config, set)
       const placed = members.map(async ({ name, required, after }) => {
         const host = await (restored ? hostToRestore : currentHost)(config, name)
-        // Its archive has what came after the set, and after a loss that is what nobody has elsewhere.
+        // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
         const archived = isCluster(sourceOf(config, name))
         return { name, required, after, ...(host !== undefined && { host }), ...(archived && { to: 'latest' }) }
       })
       return { members: await Promise.all(placed), parallel: setOf(config, set).parallel }
     },
 
-    /** Where the source stands now. What it holds at this moment is in every point that is captured later. */
+    /** Returns the current position of a source. Every later backup contains all data up to this position. */
     async markBarrier({ source, label }: { source: string; label: string }): Promise<Record<string, string>> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
@@ -56,7 +60,7 @@ export function createSetActivities(services: Services) {
       })
     },
 
-    /** Writes the record into every repository that has a point of the set, and gives back what was recorded. */
+    /** Runs the set's checks, and writes its record to the repository of every member. */
     async recordSet(input: {
       set: string
       at: string
@@ -94,21 +98,25 @@ export function createSetActivities(services: Services) {
       return { id: record.id, complete: record.complete, checks: record.checks }
     },
 
-    /** What a restore over the live system of this source would replace, or that it would replace nothing. */
+    /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
     async fingerprintOf({ source }: { source: string }): Promise<string> {
       return withProgress(async ({ host }) => (await services.driver(source, host)).live?.fingerprint() ?? BESIDE)
     },
 
-    /** What a person repeats who has looked at all targets. */
+    /** Returns the digest with which an operator confirms all targets at once. */
     async confirmationOf({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
       const said = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
       return { digest: createHash('sha256').update(said).digest('hex').slice(0, 16) }
     },
 
-    /** The newest complete set of that name, or the one of that id, from whichever repository has it. */
+    /**
+     * Returns the set with the id `recoverySet`, or by default the newest complete set. Searches replica repositories too.
+     *
+     * @throws NOT_FOUND if no repository has it.
+     */
     async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<FoundSet> {
       const places = membersOf(config, set).map(({ name }) => repositoriesOf(sourceOf(config, name)))
-      // Of one record, that of a source before that of a copy.
+      // The sources' own repositories come first, so their records take precedence over replicas.
       const repositories = [...new Set([...places.flatMap(([own]) => own ?? []), ...places.flat()])]
       const listed = async (repository: string) => (await services.catalog(repository)).listSets(set)
       const answers = await Promise.allSettled(repositories.map((repository) => inTime(listed(repository), repository)))
@@ -138,11 +146,12 @@ export function createSetActivities(services: Services) {
     },
   }
 }
+/** The activities that back up and recover sets. */
 export type SetActivities = ReturnType<typeof createSetActivities>
 
 const setOf = (config: Config, set: string) => named('set', config.sets, set)
 
-/** In the order of a restore. */
+/** Returns the members of a set in restore order. */
 export function membersOf(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
   const { sources, order } = setOf(config, set)
   const members = sources.map((one) => (typeof one === 'string' ? { name: one, required: true, after: [] as string[] } : one))

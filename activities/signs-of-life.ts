@@ -8,12 +8,16 @@ import { placeAt, siteOf } from './sites.ts'
 
 interface Asked {
   group: string
-  /** The side that is said to be dead. */
+  /** The site that is believed to be down. */
   site: string
   standby: string
   brief?: boolean
 }
 
+/**
+ * Creates the activity that probes a fenced site for signs of life. Both the standby's host and the control worker serve it, to probe from
+ * two networks.
+ */
 export function createLifeActivities({ config }: Pick<Services, 'config'>) {
   return {
     async signsOfLife({ group, site, standby, brief = false }: Asked): Promise<{ signs: string[] }> {
@@ -25,7 +29,11 @@ export function createLifeActivities({ config }: Pick<Services, 'config'>) {
   }
 }
 
-/** Throws FENCE_UNPROVEN where the old side lives. */
+/**
+ * Confirms that the old primary shows no sign of life.
+ *
+ * @throws FENCE_UNPROVEN if it still runs.
+ */
 export async function requireDead(old: Site, standby: Site): Promise<void> {
   const signs = await signsOfLife(old, standby)
   if (signs.length === 0) return

@@ -1,10 +1,15 @@
-/** A site of the config with its secrets resolved, as the functions of src/failover/database take it. */
+/** Resolves the configuration of a failover site into the form that `src/failover` needs, including secrets and WAL archive commands. */
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { seconds } from '../src/core/duration.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { programsOfSite, type Site } from '../src/failover/database/site.ts'
 
+/**
+ * Returns the configuration of a failover group.
+ *
+ * @throws NOT_FOUND if the name is unknown.
+ */
 export function groupOf(config: Config, name: string): FailoverGroupConfig {
   const group = config.failoverGroups[name]
   if (group) return group
@@ -20,6 +25,11 @@ export function groupOf(config: Config, name: string): FailoverGroupConfig {
   )
 }
 
+/**
+ * Returns a site with its passwords and program directory resolved.
+ *
+ * @throws NOT_FOUND if the group has no such site.
+ */
 export async function siteOf(group: FailoverGroupConfig, name: string, signal?: AbortSignal): Promise<Site> {
   const site = group.sites[name]
   if (!site)
@@ -40,25 +50,26 @@ export async function siteOf(group: FailoverGroupConfig, name: string, signal?: 
   }
 }
 
-/** The other side of a pair. */
+/** Returns the name of the group's other site. */
 export function otherSite(group: FailoverGroupConfig, name: string): string {
   const other = Object.keys(group.sites).find((site) => site !== name)
   if (!other) throw new HoldfastError('CONFIG_INVALID', `The failover group of ${name} has only one site`, { object: name })
   return other
 }
 
-/** How long a clean stop on the host may take before processes are killed. */
+/** Returns the milliseconds that a clean shutdown may take before the processes are killed. */
 export function stopTimeout({ fence }: FailoverGroupConfig): number {
   const wanted = fence.find((one) => one.type === 'stop-instance')
   return seconds(wanted?.timeout ?? '10s') * 1000
 }
 
-/** A side of a pair, as inputs name it. */
+/** Identifies a site in the input of an activity. */
 export interface Place {
   group: string
   site: string
 }
 
+/** Resolves a `SiteRef` to the group's configuration and the site. */
 export async function placeAt(config: Config, { group, site }: Place, signal?: AbortSignal) {
   const found = groupOf(config, group)
   return { group: found, site: await siteOf(found, site, signal) }

@@ -1,19 +1,25 @@
 /**
- * Tries that Temporal has given up and that go on all the same: a worker that was frozen past a timeout and thaws hears
- * of it with its next heartbeat only, seconds later. What must not happen twice is asked for right before it happens.
+ * Detects stale attempts: activity attempts that keep running after Temporal has timed them out.
+ *
+ * A worker that resumes after a long pause learns of the timeout only with its next heartbeat, seconds later. Activities therefore ask
+ * Temporal right before any action that must not happen twice.
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { HoldfastError } from '../src/core/errors.ts'
 import { currentWatchdog } from '../src/process/watchdog.ts'
 
-/** Throws CANCELLED where this try is not the one that Temporal waits for. */
+/**
+ * Confirms that Temporal still waits for this attempt.
+ *
+ * @throws CANCELLED if the attempt is stale.
+ */
 export async function requireCurrent(activity: Context = Context.current()): Promise<void> {
   // A stalled attempt must not record a result: the watchdog has killed its programs.
   currentWatchdog()?.signal.throwIfAborted()
   const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
   const run = await activity.client.workflowService.describeWorkflowExecution({ namespace, execution: workflowExecution })
-  // A run that was terminated still names what was pending then.
+  // A terminated run still lists the activities that were pending when it ended.
   const open = !run.workflowExecutionInfo?.closeTime
   if (open && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
   throw new HoldfastError('CANCELLED', `attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
@@ -21,7 +27,7 @@ export async function requireCurrent(activity: Context = Context.current()): Pro
   })
 }
 
-/** Whether the step was given up, all its tries: its run failed, was cancelled, or undoes what it did. */
+/** Returns true if the activity has finally failed, timed out or been cancelled, so that no further attempt follows. */
 export async function isGivenUp(activity: Context = Context.current()): Promise<boolean> {
   const { workflowExecution, activityId } = activity.info
   if (!workflowExecution) return false
@@ -38,7 +44,7 @@ export async function isGivenUp(activity: Context = Context.current()): Promise<
   return ends?.some(({ scheduledEventId }) => String(scheduledEventId) === String(step?.eventId)) ?? false
 }
 
-/** A worker that was frozen with a task in its hands does not begin it hours later. */
+/** Refuses to start a stale attempt, such as a task that a worker received just before a long pause. */
 export class StragglerInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     await requireCurrent()

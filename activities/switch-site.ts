@@ -1,4 +1,6 @@
-/** Steps of a switch that run on one host of a pair: few and fat, each safe to run twice, each taking the epoch with it. */
+/**
+ * Failover activities that run on a site's host: inspect, fence, drain and promote. All are idempotent, and role changes carry the epoch.
+ */
 import { access } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { DrainSummary, FenceSummary, PromoteSummary, SiteFacts } from '../src/contract/failover.ts'
@@ -30,14 +32,17 @@ interface Replayed {
 interface Promotion {
   epoch: number
   mustReach?: { lsn: string; timeline: number }
-  /** That the old side is dead was said by persons, and not proved. */
+  /** True if operators confirmed that the old primary is down, and Holdfast could not verify it. */
   attested?: boolean
 }
 
-/** Longer than a standby's wal_retrieve_retry_interval has to be; each second here is a second of the outage. */
+/**
+ * Time without new WAL after which replay counts as finished. Must exceed the standby's `wal_retrieve_retry_interval`, but adds to the
+ * outage.
+ */
 const QUIET_MS = 1_500
 
-/** How long a planned switch waits for the archive while everybody is served. */
+/** How long a planned switchover waits for the archive backlog while the primary still serves clients. */
 const BACKLOG_MS = 60_000
 
 export function createSwitchActivities({ config }: Pick<Services, 'config'>) {
@@ -92,7 +97,7 @@ function looking(config: Services['config'], at: At) {
       })
     },
 
-    /** Of a promoted side: what the old one had sent to it, and never to the archive. */
+    /** Archives the WAL that a promoted site received from the old primary and that is missing from the archive. */
     async archiveInherited(input: Place): Promise<{ segments: number }> {
       return withProgress(async (context) => {
         const { group, site } = await at(input, context)
@@ -102,8 +107,9 @@ function looking(config: Services['config'], at: At) {
     },
 
     /**
-     * The standby replays all there is: past a record where one is known, on its timeline where that is, else until
-     * nothing more comes. Throws LAG_TOO_LARGE where it does not get there in time, unless it `mayMiss` the rest.
+     * Waits until the standby has replayed up to `mustReach` or past `mustPass`. Without either, waits until no more WAL arrives.
+     *
+     * @throws LAG_TOO_LARGE on timeout, unless `mayMiss` allows losing the WAL up to `mustPass`.
      */
     async awaitReplay(input: Place & Replayed): Promise<{ replayedLsn: string; reached: boolean }> {
       return withProgress(async (context) => {
@@ -132,7 +138,7 @@ function looking(config: Services['config'], at: At) {
 
 function switching(at: At) {
   return {
-    /** Of a primary that still serves everybody; gives how many segments wait for the archive all the same. */
+    /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
     async prepareStop(input: Place): Promise<{ waiting: number }> {
       return withProgress(async (context) => prepareStop((await at(input, context)).site, BACKLOG_MS))
     },
@@ -167,7 +173,8 @@ function switching(at: At) {
         const old = otherSite(group, site.name)
         const report = await promote(site, {
           epoch: input.epoch,
-          // The run recorded it before it sent this step: the schedule event is that record. What persons said may have changed since.
+          // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be outdated by now,
+          // so the old primary is probed again.
           recordNoReturn: async () => {
             if (input.attested) await requireDead(await siteOf(group, old, context.signal), site)
           },
@@ -184,7 +191,7 @@ function switching(at: At) {
       })
     },
 
-    /** No straggler of this run promotes the site any more; says whether one already did. */
+    /** Prevents stale attempts of this run from promoting the site. Returns whether the site is already promoted. */
     async revokePromotion(input: Place & { epoch: number }): Promise<{ promoted: boolean }> {
       return withProgress(async (context) => {
         const { promoted } = await revokePromotion((await at(input, context)).site, input.epoch)

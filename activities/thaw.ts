@@ -1,4 +1,4 @@
-/** Points in an archive: asked for, so that they can be read for some days. */
+/** Retrieves recovery points from archive storage classes such as Glacier, and determines which of them are readable. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { seconds } from '../src/core/duration.ts'
@@ -6,12 +6,14 @@ import { retrieval } from '../src/config/schema/transitions.ts'
 import { withProgress } from './context.ts'
 import { openSource, repositoryOf, type Services } from './services.ts'
 
+/** The progress of retrieving one recovery point. */
 export interface Thaw {
-  /** Objects of the point that an archive has, and those of them that cannot be read yet. */
+  /** Number of its objects in an archive storage class. */
   archived: number
+  /** Number of those objects that are not readable yet. */
   left: number
   tier: string
-  /** When to look again. */
+  /** Seconds to wait before polling again. */
   lookSeconds: number
 }
 
@@ -21,6 +23,7 @@ interface Point {
   repository?: string
 }
 
+/** Creates the activity that requests and polls a retrieval. */
 export function createThaw(services: Services) {
   const { config } = services
   const howOf = (repository: string) => {
@@ -28,7 +31,11 @@ export function createThaw(services: Services) {
     return retrieval.unwrap().parse((found?.type === 's3' && found.retrieval) || {})
   }
   return {
-    /** How much of the point can be read; with `ask`, the rest is asked for. Safe to repeat: what was asked for is not asked again. */
+    /**
+     * Reports how much of a recovery point is readable. With `ask`, also requests the remaining objects. Idempotent.
+     *
+     * @throws INTEGRITY if an object is missing.
+     */
     async thawPoint({ source, id, repository, ask }: Point & { ask: boolean }): Promise<Thaw> {
       return withProgress(async (context) => {
         const { tier, days, look } = howOf(repositoryOf(config, source, repository))

@@ -6,6 +6,7 @@ import type { PointSummary } from '../src/core/records.ts'
 import { archiveOf } from '../src/core/transitions.ts'
 import type { Store } from '../src/storage/store.ts'
 
+/** A recovery point that must be retrieved before it can be replicated. */
 export interface Frozen {
   id: string
   /** The storage class. */
@@ -16,12 +17,16 @@ interface From {
   source: string
   store: Store
   catalog: Catalog
-  /** All points of the source. */
+  /** All recovery points of the source. */
   here: readonly PointSummary[]
   signal: AbortSignal
 }
 
-/** What can be copied now, and what has to be thawed before it can. `choose` is given the points in an archive that count as readable. */
+/**
+ * Selects the recovery points that can be replicated now, and lists the recovery points that must be retrieved first.
+ *
+ * @param choose - Selects the recovery points to replicate, given the ids of archived recovery points to treat as readable.
+ */
 export async function chooseThawed(
   from: From,
   choose: (thawed: ReadonlySet<string>) => CopyChoice,
@@ -35,7 +40,7 @@ export async function chooseThawed(
   const wanted = choose(new Set(archives.keys())).points.filter(({ id }) => archives.has(id))
   const readable = await mapConcurrently(wanted, async ({ id }) => ({ id, open: await isReadable(from, id) }))
   const thawed = new Set<string>()
-  // Before each stands what it needs: without that it is of no use there.
+  // Parents come before their children in this list. A recovery point is replicated only if its parents are available too.
   for (const { id, open } of readable) {
     const { parents = [] } = here.find((point) => point.id === id) ?? {}
     if (open && parents.every((parent) => thawed.has(parent) || !wanted.some((one) => one.id === parent))) thawed.add(id)

@@ -9,6 +9,7 @@ import { Watchdog } from '../src/process/watchdog.ts'
 import { progressText } from '../src/runs/progress.ts'
 import { latestProgress } from './heartbeat.ts'
 
+/** Applies the source's `stallTimeout` to the activity types in `watched`. */
 export class WatchdogInterceptor implements ActivityInboundCallsInterceptor {
   readonly #sources: Config['sources']
   readonly #watched: ReadonlySet<string>
@@ -53,7 +54,7 @@ export async function withWatchdog<T>(
   try {
     return await watchdog.run(body)
   } catch (error) {
-    // A step with a longer time limit of its own has used it up. Each retry would hide the stall for as long again.
+    // The step failed after a longer timeout of its own. Each retry would hide the stall for that long again.
     const isRetryable = error instanceof HoldfastError && error.retryable
     throw isRetryable && watchdog.isOverdue ? stalled([messageOf(error)], error) : error
   }

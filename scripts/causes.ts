@@ -1,6 +1,6 @@
-/** Why something failed, in full. */
+/** Formats an error together with its causes. */
 
-/** The message of an error and of what caused it: a failed workflow says why only in its cause. */
+/** Joins the messages of an error and all of its causes. A failed workflow states the reason only in its `cause`. */
 export function causesOf(error: unknown): string {
   const words: string[] = []
   for (let at = error; at instanceof Error; at = at.cause) words.push(at.message)

@@ -1,8 +1,4 @@
-/**
- * Writes docs/cli.md from the program itself; a test compares the two.
- *
- *   node scripts/cli-reference.ts
- */
+/** Generates docs/cli.md from the command definitions: `node scripts/cli-reference.ts`. A test checks that the file is up to date. */
 import { writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { createProgram, EXIT_MEANINGS } from '../src/cli/program.ts'
@@ -10,7 +6,7 @@ import { EXIT } from '../src/core/errors.ts'
 
 type Command = ReturnType<typeof createProgram>['command']
 
-/** The page as it should be. */
+/** Returns the expected content of docs/cli.md. */
 export function cliPage(): string {
   const unused = async () => {}
   const { command: program } = createProgram({
@@ -44,7 +40,7 @@ ${optionsTable(program)}
 ${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((one) => one.helpGroup() === family).flatMap((one) => sections(one))]).join('\n')}`
 }
 
-/** Commands of commands have a section each. */
+/** Renders one section per command, or one per subcommand if it has any. */
 const sections = (command: Command, before = 'holdfast'): string[] => {
   const name = `${before} ${command.name()}`
   return command.commands.length === 0 ? [section(command, name)] : command.commands.flatMap((inner) => sections(inner, name))

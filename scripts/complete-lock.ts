@@ -1,8 +1,8 @@
 /**
- * Adds to package-lock.json the optional packages of other platforms that a registry did not serve when the lock was
- * written: `npm ci` refuses a lock without them. Run it after every `npm install <package>`; a test says when it is due.
+ * Adds to package-lock.json the optional packages for other platforms that the registry did not serve when the lockfile was written. `npm
+ * ci` rejects a lockfile without them.
  *
- *   node scripts/complete-lock.ts
+ * Run `node scripts/complete-lock.ts` after every `npm install <package>`. A test fails if entries are missing.
  */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -24,7 +24,7 @@ export interface Lock {
 const OS = ['android', 'darwin', 'freebsd', 'linux', 'win32', 'openharmony', 'wasm32']
 const CPU = ['arm64', 'arm', 'x64', 'ia32', 'ppc64', 's390x', 'riscv64', 'loong64', 'wasm32']
 
-/** Path of each optional package that the lock misses, with the entry that it should have. */
+/** Returns the missing lockfile entries of optional packages, keyed by path. */
 export function missingFrom(lock: Lock): Record<string, LockedPackage> {
   const missing: Record<string, LockedPackage> = {}
   for (const [path, entry] of Object.entries(lock.packages)) {
@@ -36,7 +36,7 @@ export function missingFrom(lock: Lock): Record<string, LockedPackage> {
   return missing
 }
 
-/** As Node resolves it: inside the package, or beside it and beside each one above it. */
+/** Follows Node's resolution: searches the package's own `node_modules`, then each enclosing `node_modules`. */
 function isLocked(lock: Lock, path: string, name: string): boolean {
   for (let folder = path; ; folder = folder.slice(0, Math.max(0, folder.lastIndexOf('node_modules/') - 1))) {
     if (`${folder ? `${folder}/` : ''}node_modules/${name}` in lock.packages) return true
@@ -48,7 +48,10 @@ function kinship({ dev, devOptional }: LockedPackage): LockedPackage {
   return { ...(dev ? { dev } : {}), ...(devOptional ? { devOptional } : {}) }
 }
 
-/** `@swc/core-linux-arm-gnueabihf` is for os linux and cpu arm: such names are all that a lock needs to leave it out here. */
+/**
+ * Derives `os`, `cpu` and `libc` from a name such as `@swc/core-linux-arm-gnueabihf`. npm needs only these fields to skip the package on
+ * other platforms.
+ */
 function platformOf(name: string): LockedPackage {
   const words = name.split(/[-/]/)
   const os = OS.filter((word) => words.includes(word))
@@ -57,7 +60,7 @@ function platformOf(name: string): LockedPackage {
   return { ...(os.length ? { os } : {}), ...(cpu.length ? { cpu } : {}), ...(libc.length ? { libc } : {}) }
 }
 
-/** As npm itself orders the fields, so that its next write changes nothing. */
+/** Sorts the fields as npm does, so that its next write produces no diff. */
 function sorted(entry: LockedPackage): LockedPackage {
   return Object.fromEntries(Object.entries(entry).sort(([a], [b]) => (a < b ? -1 : 1)))
 }

@@ -1,16 +1,19 @@
-/** Writes docs/config.schema.json and docs/config.md from the schema. With --check it writes nothing and fails where they differ. */
+/**
+ * Generates docs/config.schema.json and docs/config.md from the schema. With `--check`, it writes nothing and fails if they are out of
+ * date.
+ */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { configShape, type Shape } from '../src/config/shape.ts'
 
 const DOCS = new URL('../docs/', import.meta.url)
 
-/** File name to its wanted content. */
+/** Returns the expected content of each file, keyed by file name. */
 export function configDocs(): Record<string, string> {
   const schema = { title: 'holdfast.yaml', ...configShape() }
   return { 'config.schema.json': `${JSON.stringify(schema, null, 2)}\n`, 'config.md': page(schema) }
 }
 
-/** The files that are not what the schema gives. */
+/** Returns the names of the files that differ from their expected content. */
 export function outdated(): string[] {
   return Object.entries(configDocs())
     .filter(([name, wanted]) => read(name) !== wanted)
@@ -53,7 +56,7 @@ interface Row {
   meaning: string
 }
 
-/** A table for each part of the file that is written more than once or is one of several kinds. */
+/** Renders one table per top-level key. A key with several variants, such as the source drivers, gets one table per variant. */
 function sections(all: Row[]): string[] {
   const tables = new Map<string, Map<string, string>>()
   for (const { path, kind, standing, meaning } of all) {
@@ -68,7 +71,7 @@ function sections(all: Row[]): string[] {
   )
 }
 
-/** What stands in the table of every kind of a part, once: in a table of its own before them. */
+/** Moves the rows that all variants of a section have in common into a separate table before them. */
 function shared(tables: Map<string, Map<string, string>>): Map<string, Map<string, string>> {
   const found = new Map<string, Map<string, string>>()
   for (const [section, table] of tables) {
@@ -84,7 +87,7 @@ function shared(tables: Map<string, Map<string, string>>): Map<string, Map<strin
   return found
 }
 
-/** A row for each value, and those of what is inside it. `group` is the nearest enclosing mapping that may be left out. */
+/** Returns the rows for a value and everything nested in it. `group` is the name of the nearest optional enclosing mapping. */
 function rows(shape: Shape, path: string, required: boolean, group?: string): Row[] {
   const variants = shape.oneOf ?? shape.anyOf
   if (variants?.every(fixed)) return variants.flatMap((variant) => rows(variant, path + fixed(variant), required, group))
@@ -103,7 +106,7 @@ function rows(shape: Shape, path: string, required: boolean, group?: string): Ro
   return [...own, ...inside, ...named, ...items]
 }
 
-/** Shapes of which any may stand there, as one: what only some of them want is optional. */
+/** Merges the variants of a union into one shape. A key is required only if every variant requires it. */
 function merged(variants: Shape[]): Shape {
   return {
     properties: Object.assign({}, ...variants.map(({ properties }) => properties)),
@@ -111,13 +114,13 @@ function merged(variants: Shape[]): Shape {
   }
 }
 
-/** The word that tells a variant from the others, as ` (type: s3)`. */
+/** Returns the discriminator of a variant, like ` (type: s3)`, or an empty string if it has none. */
 function fixed(variant: Shape): string {
   const [key, value] = Object.entries(variant.properties ?? {}).find(([, { const: word }]) => word !== undefined) ?? []
   return value ? ` (${key}: ${value.const})` : ''
 }
 
-// A mapping is told by its keys; one without keys of its own says something itself.
+// A mapping that is documented through the rows of its nested keys needs no row of its own.
 function isGroup(shape: Shape): boolean {
   return shape.properties !== undefined || (typeof shape.additionalProperties === 'object' && !isPlain(shape.additionalProperties))
 }

@@ -1,6 +1,7 @@
 /**
- * `npm run crash`: kills and freezes the worker at every activity of every workflow and compares the state afterwards.
- * Takes hours for all; `-- --only backup,retention --when after` for a part, `-- --help` for the rest.
+ * `npm run crash`: kills and freezes the worker at every activity of every workflow, and checks the resulting state.
+ *
+ * A full run takes hours. Use `-- --only backup,retention --when after` for a subset, and `-- --help` for all options.
  */
 import { join } from 'node:path'
 import { messageOf } from '../src/core/errors.ts'
@@ -8,7 +9,7 @@ import { launch } from '../src/process/launch.ts'
 import { ensureToolbox } from './toolbox/ensure.ts'
 
 const ROOT = join(import.meta.dirname, '..')
-/** The rounds are of the tests, which no script imports: they run as a program. */
+/** Scripts must not import test code, so the crash harness runs as a child process. */
 const ROUNDS = join(ROOT, 'test', 'support', 'crash', 'main.ts')
 
 const stop = new AbortController()

@@ -1,14 +1,13 @@
 /**
- * Writes docs/errors.md from the registry in src/core/errors.ts; a test compares the two.
- *
- *   node scripts/errors-reference.ts
+ * Generates docs/errors.md from the registry in src/core/errors.ts: `node scripts/errors-reference.ts`. A test checks that the file is up
+ * to date.
  */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { EXIT_MEANINGS } from '../src/cli/build.ts'
 import { ERRORS, EXIT, type ErrorEntry } from '../src/core/errors.ts'
 
-/** The page as it should be. */
+/** Returns the expected content of docs/errors.md. */
 export function errorsPage(): string {
   const codes = Object.entries<ErrorEntry>(ERRORS).sort(([a], [b]) => (a < b ? -1 : 1))
   const rows = codes.map(([code, entry]) => `| \`${code}\` | ${entry.retryable ? 'yes' : 'no'} | ${entry.exitCode} | ${cell(entry.next)} |`)

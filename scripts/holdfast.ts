@@ -1,5 +1,5 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
-/** The executable as a clone has it: `init` first installs the programs that every backup needs. */
+/** The `holdfast` executable of a Git checkout. Before `init`, it installs the programs that every backup needs. */
 import { commandOf } from '../src/cli/words.ts'
 
 const NEEDED = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']

@@ -1,6 +1,8 @@
 /**
- * `npm run matrix`: the quickstart and a restore in place with each PostgreSQL that can be had here. Goes on after a failure, and
- * writes into the README what was tested on what. `npm run matrix -- 17 18` is for some versions only.
+ * `npm run matrix`: runs the quickstart and a restore in place with every available PostgreSQL version, and writes the results into the
+ * README.
+ *
+ * It continues after a failure. `npm run matrix -- 17 18` tests only the given versions.
  */
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
@@ -19,7 +21,7 @@ import { PAIR, PROGRAMS } from './toolbox/programs.ts'
 const PAGE = join(import.meta.dirname, '../README.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
 const TABLE = /(<!-- written by npm run matrix -->\n)([\s\S]*?)(<!-- end -->)/
-/** Steps of the quickstart, as the table calls them. */
+/** Maps quickstart steps to the column titles of the table. */
 const STEPS = {
   backup: 'backup',
   verifyRestore: 'full verification',
@@ -81,7 +83,7 @@ async function test(major: string): Promise<{ ok: boolean; row: string }> {
   }
 }
 
-/** The version in it, like `17.10` or `19rc1`. */
+/** Runs a version command and returns the version in its output, like `17.10` or `19rc1`. */
 async function said(command: Command): Promise<string> {
   return / (\d\S*)/.exec((await run(command)).stdout)?.[1] ?? 'unknown'
 }
@@ -91,13 +93,15 @@ async function install(major: string): Promise<void> {
   await ensureToolbox({ only: PROGRAMS.filter(({ name }) => names.includes(name)), signal: stop.signal })
 }
 
-/** Debian's own pgBackRest may not know the version, so that the newest is linked in the folder. */
+/**
+ * Returns the version's program directory. Also links the newest pgBackRest into `folder`, because Debian's may not support that version.
+ */
 async function binDirOf(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))
   return postgresBin(Number(major) as PostgresVersion)
 }
 
-/** Rows of other versions stay. */
+/** Replaces the version's row in the README table, and keeps the rows of other versions. */
 async function write(major: string, row: string): Promise<void> {
   const text = await readFile(PAGE, 'utf8')
   const rows = (TABLE.exec(text)?.[2] ?? '')

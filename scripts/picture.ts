@@ -1,7 +1,7 @@
 /**
- * Takes the picture of the page that README.md shows, of made-up sources. A test says when the page has changed since.
+ * Takes the README's screenshot of the web page, with sample data. A test fails if the page has changed since the last screenshot.
  *
- *   node scripts/picture.ts        needs Chromium (Debian: apt-get install chromium)
+ * Run `node scripts/picture.ts`. It needs Chromium (Debian: `apt-get install chromium`).
  */
 import { createHash } from 'node:crypto'
 import { readFileSync, writeFileSync } from 'node:fs'
@@ -16,7 +16,7 @@ import { findProgram } from './toolbox/find.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 export const PICTURE = join(ROOT, 'docs/page.png')
-/** What the picture was taken of. */
+/** Stores the fingerprint of the page at the time of the screenshot. */
 export const TAKEN_OF = join(ROOT, 'docs/page.sha256')
 
 const NOW = Date.parse('2026-03-10T09:30:00Z')
@@ -61,10 +61,10 @@ export function sample(): Overview {
   return assessHealth({ ...nothingSeen(), at: new Date(NOW).toISOString(), sources, runs })
 }
 
-/** Who looks. */
+/** The signed-in user. */
 const ANA = { name: 'ana', role: 'operator' } as const
 
-/** Of everything that can be seen. */
+/** Returns the SHA-256 of the rendered page and its style sheet. */
 export function fingerprint(): string {
   const style = readFileSync(join(ROOT, 'src/web/style.css'), 'utf8')
   const shown = overviewPage(sample(), { person: { ...ANA, by: 'token' }, once: '' })

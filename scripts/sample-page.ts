@@ -1,4 +1,4 @@
-/** A page over a state that is made up: for pictures and tests. Nothing behind it answers. */
+/** Serves the web page with sample state, for screenshots and tests. By default it has no Temporal and no repository behind it. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -15,14 +15,14 @@ import { createWebServer, type WebParts } from '../src/web/server.ts'
 export interface SamplePage {
   state: Watched<Overview>
   server: FastifyInstance
-  /** Gives a new token. From the first on, everything needs one. */
+  /** Creates an access token. Once a token exists, the server requires authentication. */
   token(name: string, role: Role): Promise<string>
   tokensFile: string
   close(): Promise<void>
 }
 
 export interface SampleParts {
-  /** More lines of the configuration. */
+  /** Additional lines of YAML for the configuration. */
   config?: string
   client?: WebParts['client']
 }
@@ -34,7 +34,7 @@ signing: { keyId: a, publicKeys: { a: QQ== } }
 sources: {}
 `
 
-/** The state where there is nothing, for whoever needs a part of it. */
+/** Returns empty observations, to be spread and partly overridden. */
 export const nothingSeen = (): Observations => ({
   at: new Date().toISOString(),
   ...{

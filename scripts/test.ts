@@ -54,15 +54,16 @@ try {
   process.exitCode = stop.signal.aborted ? 130 : 1
 }
 
-/** Runs vitest with a temporary folder of its own, and looks for what the tests left there or left running. */
+/** Runs vitest with its own temporary directory. Files or processes that the tests leave behind count as one failure. */
 async function runTests(args: readonly string[]): Promise<Counts> {
   const folder = await openTestFolder()
   try {
-    // Once, instead of seconds in each of the files and of the workers that need them.
+    // Bundle once here, to save several seconds in every test file and worker that needs the workflows.
     await writeFile(folder.workflows, await bundleWorkflows(stop.signal))
     const reporters = ['--reporter=default', '--reporter=json', `--outputFile.json=${folder.report}`, `--reporter=${SLOWEST}`]
     const exitCode = await vitest(environmentOf(folder), [...reporters, ...args])
-    // A server that was told to stop when its test ended may need a moment; after a Ctrl-C nobody told it.
+    // A server may still be shutting down after its test. After Ctrl-C the tests have not stopped their servers, so a long wait is
+    // pointless.
     const left = [
       ...(await stopLeftovers(folder.tests, stop.signal.aborted ? 500 : 10_000)),
       ...(await readdir(folder.tests)).map((name) => `${name} was left in the temporary folder`),
@@ -78,7 +79,7 @@ async function runTests(args: readonly string[]): Promise<Counts> {
 }
 
 function environmentOf({ tests, workflows, compiled, templates }: TestFolder): Record<string, string> {
-  // Each command line that a test starts is a Node of its own, and spends half of its time on compiling.
+  // The compile cache matters because each CLI command in a test is a new Node process that spends half of its time compiling.
   return {
     TMPDIR: tests,
     HOLDFAST_WORKFLOW_BUNDLE: workflows,

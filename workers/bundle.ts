@@ -1,4 +1,4 @@
-/** The program that prints the workflows (Holdfast's, or those of the file that it is given) as one piece of code, as a worker runs them. */
+/** A program that prints the workflow bundle to stdout. An optional argument names another workflow entry file. */
 import { fileURLToPath } from 'node:url'
 import { bundleWorkflowCode, DefaultLogger } from '@temporalio/worker'
 import { isTraced } from './tracing.ts'

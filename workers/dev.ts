@@ -1,4 +1,4 @@
-/** `holdfast dev`: a Temporal server, a worker in every role and the page, in one process tree; Ctrl-C stops them all. */
+/** Implements `holdfast dev`, which runs a Temporal server, a worker with all roles and the web page until Ctrl-C. */
 import { once } from 'node:events'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { connect } from 'node:net'
@@ -21,7 +21,11 @@ import { parseRoles, startWorker } from './worker.ts'
 
 const START_MS = 60_000
 
-/** Resolves once all have ended, in order: the server last. */
+/**
+ * Runs until SIGINT or SIGTERM, then stops the page, the worker and finally the server.
+ *
+ * @throws TEMPORAL_UNREACHABLE if the server exits by itself.
+ */
 export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): Promise<void> {
   const config = await loadConfig(configFile)
   const { address } = config.temporal
@@ -55,7 +59,7 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
   }
 }
 
-/** On the usual port, or on any that is free where another program uses that one. */
+/** Starts the page on the default port, or on a free port if the default is in use. */
 async function openPage(config: Config): Promise<Served> {
   const services = openServices(config)
   const page = await startPage({ services, config, port: PAGE_PORT }).catch((error: unknown) => {
@@ -71,7 +75,7 @@ async function openPage(config: Config): Promise<Served> {
   }
 }
 
-/** The configured address, where nobody answers yet. */
+/** Returns the address for the dev server. The configured address must be on the loopback interface and not in use. */
 async function placeOf(config: Config, uiPort: number | undefined): Promise<{ ip: string; port: number; uiPort: number }> {
   const { address } = config.temporal
   const found = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
@@ -122,7 +126,7 @@ function serverCommand(place: { ip: string; port: number; uiPort: number; dbFile
   return { program: temporalProgram(), args }
 }
 
-/** On PATH, or where the toolbox puts it. */
+/** Finds the `temporal` program on PATH or in the toolbox cache. */
 function temporalProgram(): string {
   const cached = join(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'), 'bin', 'temporal')
   for (const program of ['temporal', cached]) {
@@ -136,7 +140,7 @@ function temporalProgram(): string {
   })
 }
 
-/** True once runs can be started there; false where it was told to stop before. */
+/** Waits until the server is ready and registers the search attributes. Returns false if `signal` aborts first. */
 async function serves(config: Config, server: Daemon, logFile: string, signal: AbortSignal): Promise<boolean> {
   let gone = false
   void server.exited.then(() => {
@@ -162,7 +166,7 @@ async function serves(config: Config, server: Daemon, logFile: string, signal: A
   })
 }
 
-/** Every role that the configuration needs. */
+/** Returns all roles that the configuration needs, in the format of `--roles`. */
 function allRoles({ sources, failoverGroups }: Config): string {
   const hosts = [
     ...Object.values(sources).flatMap(({ host }) => host ?? []),

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
-/** The executable: wires the command line to workers and services, and ends with the exit code that its help documents. */
+/** The `holdfast` executable: connects the command line to workers and services, and sets the exit code. */
 import type { Wiring } from '../src/cli/context.ts'
 import { commandOf, troubleFrom, WAL_COMMANDS } from '../src/cli/words.ts'
 
@@ -7,21 +7,21 @@ const args = process.argv.slice(2)
 const command = commandOf(args) ?? ''
 const trouble = troubleFrom(command)
 if (trouble > 0) {
-  // What nobody foresaw, as an installation that is not whole, ends Node with 1: of this command that is an answer.
+  // Node exits with 1 on an uncaught error, such as a broken installation. For this command, 1 is a regular result.
   process.on('uncaughtException', (error) => {
     process.stderr.write(`${error.stack}\n`)
     process.exit(trouble + 1)
   })
 }
-// Only from here on, as all that is loaded later: what is missing then has its own exit code.
+// Imports are dynamic from here on, so that the handler above also covers missing modules.
 ;(await import('../src/process/compile-cache.ts')).keepCompiled()
-// Whoever reads only the first lines (`| head`) has had enough: that is no failure.
+// A reader that closes the pipe early, such as `head`, is not an error.
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)
   throw error
 })
 
-// Loaded where they are needed: a worker's libraries and Temporal's client take longer to load than most commands to run.
+// Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
 const wiring: Wiring = {
   openServices: async (config) => (await import('./services.ts')).openServices(config),
   serve: async (options) => (await import('./serve.ts')).serve(options),

@@ -7,9 +7,10 @@ import { clockOf, covers, parseSpan } from '../src/core/windows.ts'
 import { createBandwidth } from '../src/pipeline/bandwidth.ts'
 import { createTurns } from '../src/pipeline/turns.ts'
 
-/** Beyond the limit: applications are down while what a restore replaces is backed up. */
+/** Extra slots for safety backups beyond the concurrency limit, because applications are down while they run. */
 const SAFETY_BACKUPS = 1
 
+/** Creates a lookup of each repository's bandwidth and concurrency limits, which all activities of a worker share. */
 export function createLimits(repositories: Readonly<Record<string, RepositoryConfig>>): (repository: string) => RepositoryLimits {
   const made = new Map<string, RepositoryLimits>()
   return (name) => {
@@ -25,7 +26,7 @@ export function createLimits(repositories: Readonly<Record<string, RepositoryCon
   }
 }
 
-/** Bytes per second at this moment. */
+/** Creates a function that returns the current bandwidth limit in bytes per second, or undefined if there is none. */
 export function limitNow({ limit, at, timezone }: BandwidthConfig, now = () => new Date()): () => number | undefined {
   const clock = clockOf(timezone)
   const spans = at.map((one) => ({ span: parseSpan(one.window), limit: bytesOf(one.limit) }))

@@ -8,7 +8,12 @@ import { openStore } from '../src/storage/open.ts'
 import { readTogether } from '../src/storage/together.ts'
 import { type FetchingArchive, holdsSome } from '../src/wal/fetch.ts'
 
-/** `together`: what one of these repositories lacks is read from another. Where none gives any of it, it is its own that says why. */
+/**
+ * Opens a `holdfast wal-push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
+ * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
+ *
+ * @throws NOT_FOUND if the archive is not configured.
+ */
 export async function openArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchingArchive> {
   const [own, ...copies] = placesOfLog(config, archive)
   if (own === undefined)
@@ -36,14 +41,14 @@ export async function openArchive(config: Config, archive: string, { together = 
   return { ...first, store, places: () => opened() }
 }
 
-/** Undefined where it cannot be read. */
+/** Returns undefined if the repository is empty, fails or times out. */
 const answering = (config: Config, archive: string, repository: string): Promise<FetchingArchive | undefined> =>
   inTime(reading(config, archive, repository), repository).catch((error: unknown) => {
     if (error instanceof HoldfastError) return undefined
     throw error
   })
 
-/** Undefined where it holds nothing: a disk that is not mounted looks like that. */
+/** Returns undefined if the archive is empty, as it is on an unmounted disk. */
 async function reading(config: Config, archive: string, repository: string): Promise<FetchingArchive | undefined> {
   const opened = await openIn(config, archive, repository)
   let some = false

@@ -4,7 +4,10 @@ import { logger } from '../src/observability/logs.ts'
 
 const LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const
 
-/** Before the first worker or connection of the process. HOLDFAST_LOG_LEVEL chooses what is shown. */
+/**
+ * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL. Call it before the
+ * process creates a worker or connection.
+ */
 export function installRuntime(): void {
   const log = logger('temporal')
   Runtime.install({ logger: new DefaultLogger('INFO', ({ level, message, meta }) => log[LEVELS[level]]({ ...meta }, message)) })

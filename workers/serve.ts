@@ -1,4 +1,4 @@
-/** `holdfast worker`: runs until it is told to stop, then lets go of what it does in order. */
+/** Implements `holdfast worker`. */
 import type { ServeOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import { logger } from '../src/observability/logs.ts'
@@ -7,6 +7,7 @@ import { parseRoles, startWorker } from './worker.ts'
 
 const log = logger('worker')
 
+/** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. */
 export async function serve({ configFile, roles, onReady }: ServeOptions): Promise<void> {
   const config = await loadConfig(configFile)
   installRuntime()

@@ -1,4 +1,4 @@
-/** Wires configuration to drivers, stores and the catalogue: the only place that knows every kind. */
+/** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
 import { tmpdir } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { currentHost, groupOfSource, primarySite, repositoryHost, sideAt, sourceAt } from '../activities/placement.ts'
@@ -22,9 +22,10 @@ export interface WiredServices extends Services {
   close(): Promise<void>
 }
 
-/** Everything but Temporal: what the command line needs to read a repository by itself. */
+/** Creates the services without a Temporal client, for commands that read a repository directly. */
 export const openServices = (config: Config): Omit<WiredServices, 'client'> => wire(config)
 
+/** Creates the services of a worker. Stores are opened on first use and stay open until `close`. */
 export const createServices = (config: Config, client: Client): WiredServices => ({ ...wire(config), client })
 
 function wire(config: Config): Omit<WiredServices, 'client'> {
@@ -67,14 +68,14 @@ function wire(config: Config): Omit<WiredServices, 'client'> {
   }
 }
 
-/** Where the source is of a pair, on the side of that host; without one, on the side that is primary now. */
+/** In a failover group, uses the site on `host`, or else the current primary. */
 async function createDriver(config: Config, name: string, host: string | undefined): Promise<SourceDriver> {
   const side = sideAt(config, name, host)
   const source = sourceAt(config, name, side?.host ?? (await currentHost(config, name)))
   return driverOf(config, name, source, () => (side ? connectionTo(side, source) : connectionOf(config, name)))
 }
 
-/** Its connection names a role and a database only: the server there may be gone, or be another one by now. */
+/** Uses the configured connection only for its role and database name. The server at that address may be down or replaced. */
 async function createRepositoryDriver(config: Config, name: string, host: string | undefined): Promise<RepositoryDriver> {
   const source = sourceAt(config, name, host ?? (await repositoryHost(config, name)))
   return driverOf(config, name, source, () => configuredConnection(source))
@@ -89,7 +90,7 @@ async function driverOf(config: Config, name: string, source: SourceConfig, conn
     orchestrator: config.temporal,
     archive: (archive, options) => openArchive(config, archive, options),
   }
-  // The list holds each driver beside the configuration that it takes.
+  // The cast is safe, because the registry pairs each driver with its own configuration type.
   return (create as (config: SourceConfig, wiring: DriverWiring) => Promise<SourceDriver>)(source, wiring)
 }
 

@@ -1,4 +1,4 @@
-/** Traces of runs by OpenTelemetry, where its standard variables name an endpoint; else nothing of it is loaded. */
+/** Exports OpenTelemetry traces of runs. The libraries are loaded only if the standard `OTEL_*` variables configure an endpoint. */
 import type { OpenTelemetrySinks } from '@temporalio/interceptors-opentelemetry'
 import type { InjectedSinks, WorkerOptions } from '@temporalio/worker'
 import { messageOf } from '../src/core/errors.ts'
@@ -6,21 +6,24 @@ import { VERSION } from '../src/core/version.ts'
 import { logger } from '../src/observability/logs.ts'
 
 export interface Tracing {
-  /** For the worker that runs workflows, and for all. */
+  /** For the worker that runs workflows. */
   sinks: InjectedSinks<OpenTelemetrySinks>
+  /** Activity interceptors for all workers. */
   activity: NonNullable<NonNullable<WorkerOptions['interceptors']>['activity']>
-  /** Sends what is left. */
+  /** Flushes the remaining spans. */
   close(): Promise<void>
 }
 
-/** They run every minute, or for as long as somebody waits for a lock. */
+/** Not traced, because they run every minute or stay open as long as a lock is in use. */
 const UNTRACED = new Set(['notify', 'resourceLock'])
 
+/** Returns true if the environment enables tracing. */
 export const isTraced = (env: NodeJS.ProcessEnv = process.env): boolean =>
   env['OTEL_SDK_DISABLED'] !== 'true' &&
   env['OTEL_TRACES_EXPORTER'] !== 'none' &&
   Boolean(env['OTEL_EXPORTER_OTLP_TRACES_ENDPOINT'] || env['OTEL_EXPORTER_OTLP_ENDPOINT'])
 
+/** Sets up tracing, or returns undefined if it is disabled. */
 export async function openTracing(): Promise<Tracing | undefined> {
   if (!isTraced()) return undefined
   const [temporal, { diag, DiagLogLevel }, { AsyncLocalStorageContextManager }, { OTLPTraceExporter }, { envDetectorSync, Resource }, sdk] =
@@ -38,7 +41,7 @@ export async function openTracing(): Promise<Tracing | undefined> {
   const resource = new Resource({ 'service.name': 'holdfast', 'service.version': VERSION }).merge(envDetectorSync.detect())
   const spans = new sdk.BatchSpanProcessor(new OTLPTraceExporter())
   const provider = new sdk.BasicTracerProvider({ resource, spanProcessors: [spans] })
-  // A step finds the run that it belongs to by what this installs.
+  // The context manager links the spans of an activity to its run.
   provider.register({ contextManager: new AsyncLocalStorageContextManager().enable() })
   const tracer = provider.getTracer('holdfast')
   const exporter = temporal.makeWorkflowExporter(spans, resource)
@@ -47,7 +50,7 @@ export async function openTracing(): Promise<Tracing | undefined> {
       exporter: {
         export: {
           fn({ workflowType, workflowId, runId }, found) {
-            // All else that is known of a run, like its last result, has no place in a trace.
+            // Passes only the ids, so that other workflow data, such as the last result, stays out of traces.
             if (!UNTRACED.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, found)
           },
         },
@@ -59,7 +62,7 @@ export async function openTracing(): Promise<Tracing | undefined> {
           ? {}
           : { inbound: new temporal.OpenTelemetryActivityInboundInterceptor(context, { tracer }) },
     ],
-    // A collector that is away keeps no worker from its end.
+    // An unreachable collector must not fail the worker's shutdown.
     close: () => spans.shutdown().catch((error: unknown) => say(messageOf(error))),
   }
 }

@@ -1,4 +1,4 @@
-/** A worker process: one connection, one Temporal worker for each queue that its roles serve, an orderly end. */
+/** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
 import { Client } from '@temporalio/client'
 import { NativeConnection, Worker, type WorkerOptions } from '@temporalio/worker'
 import { createAdoptActivities } from '../activities/adopt.ts'
@@ -39,17 +39,24 @@ export interface WorkerRoles {
 }
 
 export interface RunningWorker {
-  /** Resolves when the worker has ended, rejects when it failed. */
+  /** Resolves when the worker has stopped, and rejects if it failed. */
   ended: Promise<void>
   stop(): Promise<void>
 }
 
-/** More than ever run: a step that has to wait for others waits in the worker, where it can say for whom. */
+/** Effectively unlimited. Activities queue inside the worker instead, where they can report which runs they wait for. */
 const STEPS = 1_000
-/** Long steps at once, each with about 4 parts of an object in memory; and how many restores may run beside them. */
+/**
+ * Concurrency limits of long activities per task queue, and the extra slots for restores. Each buffers about 4 parts of an object in
+ * memory.
+ */
 const LONG_STEPS = { data: 2, host: 4, restores: 2 }
 
-/** `control,data,host:db1` as roles. */
+/**
+ * Parses a list of roles such as `control,data,host:db1`.
+ *
+ * @throws INPUT_INVALID if a role is unknown.
+ */
 export function parseRoles(text: string): WorkerRoles {
   const roles: WorkerRoles = { control: false, data: false, hosts: [] }
   for (const word of text.split(',').map((part) => part.trim())) {
@@ -64,6 +71,11 @@ export function parseRoles(text: string): WorkerRoles {
   return roles
 }
 
+/**
+ * Connects to Temporal and starts polling the task queues of the given roles.
+ *
+ * @throws INPUT_INVALID if no role is given.
+ */
 export async function startWorker(config: Config, roles: WorkerRoles): Promise<RunningWorker> {
   const connection = await NativeConnection.connect(connectionSettings(config.temporal.address)).catch((error: unknown) => {
     throw unreachable(config.temporal.address, error)
@@ -75,7 +87,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   const common = {
     connection,
     namespace: config.temporal.namespace,
-    // The default would hold a cancel back for 8 of the 10 s that a pre-empted run has to let go.
+    // With the default, a cancellation could take 8 of the 10 seconds in which a preempted run must release its lock.
     maxHeartbeatThrottleInterval: '2s',
     shutdownGraceTime: '5s',
     shutdownForceTime: '20s',
@@ -93,11 +105,12 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createSetActivities(services),
   }
   const evidence = createEvidenceActivities(services)
-  // The watchdog leaves steps alone that change a live system: a commit, a copy-back, a migration, applications, a failover.
+  // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
+  // failovers.
   const watched = new Set(Object.keys({ ...interruptible, ...evidence }))
   watched.delete('swapIn' satisfies keyof typeof interruptible)
   const watchdog = new WatchdogInterceptor(config.sources, watched)
-  // Few polls: each one that a frozen worker left open takes a step with it.
+  // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
   const atOnce = (most: number) => ({
     ...interceptors(tracing, watchdog, createTurns(most, LONG_STEPS.restores)),
     maxConcurrentActivityTaskPolls: 2,
@@ -116,7 +129,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...createNotifyActivities(services),
   }
   if (roles.control) {
-    // A killed worker's sticky queue is waited for: a failover cannot afford the default of ten seconds.
+    // Workflow tasks wait on the sticky queue of a killed worker until this timeout. The default of ten seconds is too long for a failover.
     queues.push({
       ...common,
       ...interceptors(tracing, watchdog),
@@ -166,7 +179,7 @@ function interceptors(tracing: Tracing | undefined, watchdog: WatchdogIntercepto
         () => ({ inbound: new HeartbeatInterceptor() }),
         () => ({ inbound: new ErrorInterceptor() }),
         ...(turns ? [() => ({ inbound: new LongStepInterceptor(turns) })] : []),
-        // Inside the slot: waiting for one is no stall, and an abandoned attempt gives its slot back.
+        // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
         () => ({ inbound: watchdog }),
         () => ({ inbound: new StragglerInterceptor() }),
       ],
@@ -174,7 +187,7 @@ function interceptors(tracing: Tracing | undefined, watchdog: WatchdogIntercepto
   }
 }
 
-/** Unless they were bundled beforehand: it takes seconds. */
+/** Uses the prebuilt bundle in HOLDFAST_WORKFLOW_BUNDLE unless tracing is enabled. Otherwise bundles the workflows, which takes seconds. */
 async function workflows(): Promise<Pick<WorkerOptions, 'workflowBundle'>> {
   const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
   return { workflowBundle: codePath ? { codePath } : { code: await bundleWorkflows() } }

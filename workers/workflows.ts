@@ -1,9 +1,13 @@
-/** The workflows as one piece of code, as a worker runs them. */
+/** Builds the workflow bundle that a worker runs. */
 import { fileURLToPath } from 'node:url'
 import { HoldfastError } from '../src/core/errors.ts'
 import { run } from '../src/process/run.ts'
 
-/** Bundled in a process of its own: what it takes, some 170 MB, goes with that process. Holdfast's own, unless a file is given. */
+/**
+ * Returns the workflow bundle as source code. Runs the bundler in a child process, so that its memory (about 170 MB) is freed afterwards.
+ *
+ * @param file - The workflow entry file. Defaults to Holdfast's own workflows.
+ */
 export async function bundleWorkflows(signal?: AbortSignal, file?: string): Promise<string> {
   const program = fileURLToPath(new URL('./bundle.ts', import.meta.url))
   const options = { timeoutMs: 120_000, ...(signal && { signal }) }

@@ -1,4 +1,4 @@
-/** Backups from before Holdfast become points of a source, each as it would have been then; where they are, nothing changes. */
+/** The workflow that imports backups taken without Holdfast. */
 import { proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { AdoptActivities, Found } from '../activities/adopt.ts'
 import type { BackupActivities } from '../activities/backup.ts'
@@ -15,6 +15,12 @@ import { createView, type View } from './lib/view.ts'
 const light = proxyActivities<BackupActivities>(control)
 const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
 
+/**
+ * Imports existing backups as recovery points with their original timestamps. The originals are not changed. The outcome is degraded if
+ * some backups are broken or wait for the next run.
+ *
+ * @throws BUSY if another run holds the source.
+ */
 export async function adopt(given: AdoptInput): Promise<AdoptResult & Ended> {
   const input = parseInput('adopt', given)
   const { source, requestedBy } = input

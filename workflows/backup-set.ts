@@ -1,4 +1,4 @@
-/** A recovery set: a barrier across its members, their backups under a limit, one record. */
+/** The workflow that backs up all sources of a recovery set. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import { omissionWarnings } from '../src/core/omissions.ts'
 import type { PlannedMember, SetActivities, Taken } from '../activities/sets.ts'
@@ -14,6 +14,11 @@ import { createView, type View } from './lib/view.ts'
 
 const light = proxyActivities<SetActivities>(control)
 
+/**
+ * Marks a barrier in every member, backs the members up under the set's concurrency limit, and writes one set record.
+ *
+ * @throws SET_INCOMPLETE if the backup of a required member fails.
+ */
 export async function backupSet(given: BackupSetInput): Promise<BackupSetResult & Ended> {
   const input = parseInput('backupSet', given)
   const { set } = input
@@ -53,7 +58,7 @@ async function take({ set, kind }: ReturnType<typeof parseInput<'backupSet'>>, v
   return { set, id, members: taken, warnings: [...failed, ...red, ...warnings] }
 }
 
-/** A member that cannot even say where it stands is not captured. */
+/** Records a member's position at the barrier. A member for which this fails is not backed up. */
 async function markOf({ name, host }: PlannedMember, label: string): Promise<Taken> {
   try {
     const { markBarrier } = proxyActivities<SetActivities>(dataOn(host, 'backup'))

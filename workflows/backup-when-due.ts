@@ -1,4 +1,4 @@
-/** Asks a source often whether enough was written for another point; small and without a record where it was not. */
+/** The workflow that starts a backup when enough data has been written. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
@@ -8,6 +8,7 @@ import { control, dataOn } from './lib/options.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 
+/** Asks the driver whether a backup is due, and runs one if so. Otherwise writes no audit record, so it can be scheduled often. */
 export async function backupWhenDue(given: unknown): Promise<WorkflowResult<'backupWhenDue'>> {
   const { source, kind } = parseInput('backupWhenDue', given)
   const { host } = await resolveSource({ source })

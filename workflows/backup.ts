@@ -1,4 +1,4 @@
-/** One recovery point: preflight, capture, check what the store has, publish last; then a proof where asked, and retention. */
+/** The backup workflow: preflight, capture, checksum and publish, followed by verification, replication and retention. */
 import { CancellationScope, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import { isDegrading } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
@@ -21,6 +21,12 @@ import { inWindow } from './lib/windows.ts'
 const light = proxyActivities<BackupActivities>(control)
 const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
 
+/**
+ * Creates one recovery point. Failures after it is published make the outcome degraded instead of failing the run.
+ *
+ * @throws BUSY if another run holds the source.
+ * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
+ */
 export async function backup(given: BackupInput): Promise<BackupResult & Ended> {
   const input = parseInput('backup', given)
   const view = createView({ source: input.source, kind: input.kind })
@@ -34,9 +40,9 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
       const { result, autoVerify, copies } = await inWindow(source, view, () =>
         withLocks([`source/${source}`], lock, () => take(input, view)),
       )
-      // What a restore is about to replace is kept as it is, good or not: a restore does not wait for its proof.
+      // A safety backup is not verified automatically, because a restore is waiting for it.
       const verify = input.verify ?? (autoVerify && input.kind !== 'pre_restore' ? 'full' : undefined)
-      // Nor does whoever asked for it wait for copies of what is about to be replaced or changed.
+      // Restores and migrations do not wait for the replication of their backup either.
       const then = {
         source,
         kind: input.kind,
@@ -51,7 +57,10 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
   )
 }
 
-/** Applications may be down until what is about to change is backed up; a new timeline has no base before its first backup. */
+/**
+ * Backups with a raised priority. Applications may be down during a backup before a restore or migration, and a new timeline has no base
+ * backup yet.
+ */
 const WAITED_FOR: Partial<Record<PointKind, Work>> = { pre_restore: 'restore', pre_migration: 'migrate', post_failover: 'restore' }
 
 const outcomeOf = ({ warnings, omissions }: BackupResult) => (warnings.length > 0 || omissions?.some(isDegrading) ? 'degraded' : 'success')
@@ -70,7 +79,7 @@ async function take(
     const { id } = await light.reserveId.executeWithOptions({ summary: `${source} ${kind}` }, [
       { source, kind, at: new Date(Date.now()).toISOString() },
     ])
-    // After the catalogue's part, so that nothing publishes any more what the engine is about to remove.
+    // Rollback runs in reverse order: `discard` first prevents publishing, and then the engine's backup is removed.
     if (host !== undefined)
       saga.undoBy('discardCapture', () =>
         proxyActivities<BackupActivities>(cleanupOf(undoOn(host))).discardCapture.executeWithOptions({ summary: id }, [{ source, id }]),
@@ -125,7 +134,7 @@ async function take(
   }
 }
 
-/** The point is published: what goes wrong from here degrades the run and never un-publishes it. */
+/** Verifies, replicates and prunes after publishing. Failures become warnings and never remove the recovery point. */
 async function follow(
   input: Pick<BackupInput, 'source' | 'kind' | 'verify'> & { copies: string[] },
   view: View,
@@ -162,7 +171,7 @@ function addPruned(result: BackupResult, pruned: Pruned[]): void {
   if (pruned.length > 0) result.pruned = [...(result.pruned ?? []), ...pruned]
 }
 
-/** One that failed is made by the next run that copies. */
+/** Replicates to one repository. After a failure, the next replication run catches up. */
 async function copyTo({ source, to }: { source: string; to: string }, view: View, result: BackupResult): Promise<void> {
   view.phase('copies')
   try {

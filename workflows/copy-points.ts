@@ -1,4 +1,4 @@
-/** Recovery points in a second repository: what is selected and missing is brought, looked at there, and kept by the rules of there. */
+/** The workflow that replicates recovery points to other repositories. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { CopyActivities } from '../activities/copies.ts'
@@ -21,6 +21,10 @@ type Frozen = NonNullable<Awaited<ReturnType<CopyActivities['planCopies']>>['fro
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 const { copyTargets } = proxyActivities<CopyActivities>(control)
 
+/**
+ * Replicates the selected recovery points that each repository lacks, verifies the replicas, and applies that repository's retention rules.
+ * The outcome is degraded if only some repositories or recovery points fail.
+ */
 export async function copyPoints(given: CopyPointsInput): Promise<CopyReport & Ended> {
   const input = parseInput('copyPoints', given)
   const { source } = input
@@ -53,7 +57,7 @@ async function copyTo({ source, to, thaw }: Input, view: View): Promise<CopyRepo
   }
   const frozen: { target: Target; points: Frozen[] }[] = []
   for (const target of targets) frozen.push({ target, points: await bringTo(target, false) })
-  // Where nothing could even be begun there is nothing to be degraded.
+  // If every repository failed, the run fails instead of ending as degraded.
   if (failures.length === targets.length) throw failures[0]
   const later = frozen.filter(({ points }) => points.length > 0)
   if (later.length === 0) return report
@@ -73,7 +77,7 @@ async function copyTo({ source, to, thaw }: Input, view: View): Promise<CopyRepo
   return report
 }
 
-/** Several repositories may lack the same point. */
+/** Removes duplicates, because several repositories may lack the same recovery point. */
 function eachOnce(source: string, frozen: readonly { points: Frozen[] }[]): ArchivedPoint[] {
   const points = new Map(frozen.flatMap(({ points }) => points.map((point) => [point.id, { source, ...point }])))
   return [...points.values()]
@@ -86,14 +90,14 @@ interface Way {
   thaw: boolean
 }
 
-/** What can be read now; resolves with what has to be thawed before, where that was asked for. */
+/** Replicates the readable recovery points to one repository. With `thaw`, returns the recovery points that must be retrieved first. */
 async function bring(way: Way, view: View, report: CopyReport): Promise<Frozen[]> {
   const { source, target, host, thaw } = way
   const { to } = target
   const place = { source, to }
   const heavy = proxyActivities<CopyActivities>(dataOn(host, 'copy'))
   const warn = (what: string) => {
-    // The second round, after a thaw, meets what the first one met.
+    // The second pass, after a retrieval, repeats the warnings of the first.
     if (!report.warnings.includes(`${to}: ${what}`)) report.warnings.push(`${to}: ${what}`)
   }
   view.phase(`copy to ${to}`)
@@ -118,7 +122,7 @@ async function bring(way: Way, view: View, report: CopyReport): Promise<Frozen[]
     }
   }
   if (target.log) await bringLogs(way, made, warn)
-  // What is held has to be known there before retention asks for it.
+  // Holds must reach the replica before retention runs on it.
   const { problems } = await heavy.bringNotes.executeWithOptions({ summary: to }, [place])
   for (const problem of problems) warn(problem)
   for (const id of [...copied, ...unproved]) if (await prove(way, id, warn)) made.proved += 1
@@ -129,7 +133,7 @@ async function bring(way: Way, view: View, report: CopyReport): Promise<Frozen[]
   return frozen
 }
 
-/** A second round, after a thaw, goes on with the report of the first. */
+/** Returns the report entry of a repository. The second pass, after a retrieval, reuses the entry of the first. */
 function madeIn({ copies }: CopyReport, to: string): CopiesMade {
   const before = copies.find((made) => made.to === to)
   if (before) return before
@@ -138,7 +142,7 @@ function madeIn({ copies }: CopyReport, to: string): CopiesMade {
   return made
 }
 
-/** After the points, which say how much of it is wanted there. */
+/** Replicates the WAL. Runs after the recovery points, because they determine which segments the replica needs. */
 async function bringLogs({ source, target: { to }, host }: Way, made: CopiesMade, warn: (what: string) => void): Promise<void> {
   const { copyLogs } = proxyActivities<CopyActivities>(dataOn(host, 'copy'))
   try {
@@ -152,7 +156,7 @@ async function bringLogs({ source, target: { to }, host }: Way, made: CopiesMade
   }
 }
 
-/** A proof that failed stands there: the next run brings the point again. */
+/** Verifies a replica. A failure is recorded in the replica repository, so the next run replicates the recovery point again. */
 async function prove({ source, target: { to, verify } }: Way, id: string, warn: (what: string) => void): Promise<boolean> {
   try {
     const result = await runChild('verifyRestore', `${to}/${id}`, { source, recoveryPoint: id, depth: verify, repository: to })
@@ -165,7 +169,7 @@ async function prove({ source, target: { to, verify } }: Way, id: string, warn: 
   }
 }
 
-/** By the rules of there, which asks for the lock of the points: somebody may be restoring from a copy. */
+/** Runs retention on the replica repository. Skipped if the recovery points are locked, for example by a restore. */
 async function prune({ source, target: { to } }: Way, made: CopiesMade, warn: (what: string) => void): Promise<void> {
   try {
     const pruned = listPruned(await runChild('retention', `${to}/retention`, { source, repository: to }))

@@ -1,4 +1,4 @@
-/** Stops and removes an instance that a recovery left running beside the live one, on whichever host of the pair it is. */
+/** The workflow that removes a restored instance. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { RecoverActivities } from '../activities/recover.ts'
 import type { DiscardInput } from '../src/contract/inputs.ts'
@@ -8,6 +8,11 @@ import { hostOfInstance } from './lib/instance-host.ts'
 import { dataOn } from './lib/options.ts'
 import { createView, reporting } from './lib/view.ts'
 
+/**
+ * Finds the host of a restored instance, stops the instance and deletes its files.
+ *
+ * @throws NOT_FOUND if no host has it.
+ */
 export async function discardInstance(given: DiscardInput): Promise<DiscardResult> {
   const { source, instance, host: named } = parseInput('discardInstance', given)
   const view = createView({ source, kind: 'discard' })

@@ -1,4 +1,4 @@
-/** Every precheck of the plan without acting: a broken plan is known before it is needed. */
+/** The workflow that checks whether a failover group is ready for a failover. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../activities/pair.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
@@ -9,6 +9,7 @@ import { createView, reporting } from './lib/view.ts'
 
 const { describeGroup } = proxyActivities<PairActivities>(control)
 
+/** Builds the plan of a planned switchover without executing it. `ready` is true if all checks pass. */
 export async function evaluateReadiness(given: { group: string }): Promise<WorkflowResult<'evaluateReadiness'>> {
   const { group } = parseInput('evaluateReadiness', given)
   const view = createView({ group, kind: 'readiness' })

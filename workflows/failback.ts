@@ -1,7 +1,4 @@
-/**
- * Home again: what exists only on the old side is counted and exported first; then rewind, else re-clone; stream; a
- * planned switch that loses nothing; the demoted side streams; a new backup on the new timeline.
- */
+/** The workflow that returns a failover group to its configured primary site. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../activities/pair.ts'
 import type { FailbackReport, PairPlan } from '../src/contract/failover.ts'
@@ -26,6 +23,10 @@ import { createView } from './lib/view.ts'
 
 const pair = proxyActivities<PairActivities>(control)
 
+/**
+ * Exports the writes that exist only on the old primary, and rebuilds that site as a standby by rewind or a new clone. Then runs a planned
+ * switchover without data loss, makes the demoted site a standby, and takes a backup on the new timeline.
+ */
 export async function failback(given: FailbackInput): Promise<FailbackReport & Ended> {
   const input = parseInput('failback', given)
   const { group, requestedBy } = input

@@ -1,4 +1,4 @@
-/** The old side can no longer accept a write, the new one does, clients are sent there: then, and only then, it ends well. */
+/** The workflow that moves the primary of a failover group to the standby site. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../activities/pair.ts'
 import type { FailoverReport, PairPlan } from '../src/contract/failover.ts'
@@ -20,6 +20,13 @@ import { createView } from './lib/view.ts'
 
 const pair = proxyActivities<PairActivities>(control)
 
+/**
+ * Fences the primary, promotes the standby and redirects clients. The outcome is degraded if a guarantee was waived or the fence was only
+ * confirmed by operators.
+ *
+ * @throws NOT_READY or LAG_TOO_LARGE if the plan is refused.
+ * @throws BUSY if the lock of the group cannot be taken.
+ */
 export async function failover(given: FailoverInput): Promise<FailoverReport & Ended> {
   const input = parseInput('failover', given)
   const { group, mode, requestedBy } = input
@@ -52,7 +59,7 @@ export async function failover(given: FailoverInput): Promise<FailoverReport & E
       return withLocks([`group/${group}`], { ...taking, never: [`group/${group}`] }, async () => {
         view.phase('readiness')
         const plan = await ready(sites)
-        // Only now, and all at once: one that is refused has not cancelled a backup.
+        // The sources are locked only after the plan has passed, so that a refused failover does not cancel running backups.
         const resources = sources.map((name) => `source/${name}`)
         return withLocks(resources, { ...taking, together: true }, () => undoing(saga, () => move(plan, sites), 'FENCE_UNPROVEN'))
       })
@@ -61,6 +68,12 @@ export async function failover(given: FailoverInput): Promise<FailoverReport & E
   )
 }
 
+/**
+ * Refuses a plan that must not be executed.
+ *
+ * @throws NOT_READY if a blocking check failed.
+ * @throws LAG_TOO_LARGE if an unplanned failover exceeds the lag limit and `acceptLoss` is not set.
+ */
 export function refuseUnready(plan: PairPlan, { mode, acceptLoss }: Pick<FailoverInput, 'mode' | 'acceptLoss'>): void {
   const blocking = plan.findings.filter((finding) => finding.blocks && !finding.ok)
   if (blocking.length > 0)

@@ -1,4 +1,4 @@
-/** Every workflow by name: the names are public, operators type them. */
+/** Exports all workflows. The export names are the public workflow types that operators use. */
 export { adopt } from './adopt.ts'
 export { backup } from './backup.ts'
 export { backupSet } from './backup-set.ts'

@@ -1,4 +1,4 @@
-/** Keys: what is stored made readable for the recipients of today, and the oldest points opened while somebody still can. */
+/** The workflows that rotate and check encryption keys. */
 import { type ActivityOptions, isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { KeyActivities } from '../activities/keys.ts'
@@ -18,6 +18,10 @@ import { createView, type View } from './lib/view.ts'
 const { listSources } = proxyActivities<RetentionActivities>(control)
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 
+/**
+ * Makes the recovery points of one or all sources readable for the current recipients. With `thaw`, first retrieves archived recovery
+ * points if necessary.
+ */
 export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: RotationReport[] } & Ended> {
   const { source, dryRun, thaw } = parseInput('rotateKeys', given)
   const view = createView({ ...(source && { source }), kind: 'keys' })
@@ -54,12 +58,13 @@ async function rotateSource(name: string, how: { dryRun: boolean; thaw?: boolean
   )
 }
 
-/** What was rotated before and after a thaw. */
+/** Merges the reports from before and after a retrieval. */
 function together({ frozen: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const again = later.find(({ source }) => source === first.source)
   return again ? { ...again, rotated: first.rotated + again.rotated, ids: [...first.ids, ...again.ids] } : first
 }
 
+/** Checks that the oldest recovery point in each repository can still be decrypted, for one or all sources. */
 export async function checkKeys(given: CheckKeysInput): Promise<{ sources: KeyCheck[] } & Ended> {
   const { source } = parseInput('checkKeys', given)
   const view = createView({ ...(source && { source }), kind: 'keys' })
@@ -86,7 +91,7 @@ function oldestOf({ point, archived }: Pick<KeyCheck, 'point' | 'archived'>): st
   return archived === undefined ? opened : `${opened}, ${archived} in an archive storage class`
 }
 
-/** Where restores run as well: that worker has an identity, where any has. */
+/** Selects the task queue on which restores run, because its worker is the most likely to have an age identity. */
 async function whereProofsRun(source: string): Promise<ActivityOptions> {
   const { host } = await resolveSource({ source, repositoryOnly: true })
   return dataOn(host, 'verify')
@@ -94,7 +99,7 @@ async function whereProofsRun(source: string): Promise<ActivityOptions> {
 
 const namesOf = async (source: string | undefined): Promise<string[]> => (source === undefined ? listSources() : [source])
 
-/** One source that is busy or does not open keeps no other from being looked at; the run fails all the same. */
+/** Processes every source even if some fail, and throws the failures at the end. */
 async function ofEach<T>(view: View, names: readonly string[], look: (name: string) => Promise<T>): Promise<T[]> {
   const found: T[] = []
   const failures: unknown[] = []

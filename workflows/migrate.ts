@@ -1,4 +1,4 @@
-/** A change of schema with a way back: a recovery point, the migration, its check; where one of them fails, the point in its place. */
+/** The workflow that runs a schema migration with a backup and an automatic rollback. */
 import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
 import { omissionWarnings } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
@@ -16,6 +16,13 @@ import { createView, type View } from './lib/view.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 
+/**
+ * Takes a backup, then runs the migration and its check. If either fails, restores the backup in place.
+ *
+ * @throws VERIFY_FAILED if the backup fails its verification. The migration is not started.
+ * @throws MIGRATION_FAILED if the migration or its check fails. `details.restored` tells whether the rollback succeeded.
+ * @throws PREEMPTED if a failover interrupts the migration. The source is not restored.
+ */
 export async function migrate(given: MigrateInput): Promise<MigrationResult & Ended> {
   const input = parseInput('migrate', given)
   const { source, run, schemaVersion, requestedBy } = input
@@ -67,7 +74,7 @@ async function change(input: Input, view: View, whole: CancellationScope): Promi
     return { ...migration, recoveryPoint, ...(proof && { proof }), said, seconds: (Date.now() - started) / 1000, warnings }
   } catch (error) {
     view.step('migration', 'failed', rootFailure(error).message)
-    // Whoever takes the source from this run needs it now: there is no time to restore.
+    // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
     if (isCancellation(error) && !whole.consideredCancelled) throw leftHalf(input, point.id)
     await CancellationScope.nonCancellable(() => goBack(input, view, { id: point.id, heavy, error }))
     throw isCancellation(error) ? error : failed(input, point.id, error)
@@ -96,7 +103,7 @@ async function goBack({ source, requestedBy }: Input, view: View, { id, heavy, e
   try {
     await heavy.endMigration()
     const { fingerprint } = await heavy.liveFingerprint({ source })
-    // What a migration left half done may not even open, and is kept by drivers that can: the point is the way back.
+    // No safety backup: a half-migrated database may not even open, and some drivers keep the replaced data anyway.
     const input = { source, recoveryPoint: id, target: 'live', confirm: fingerprint, requestedBy, safetyBackup: false } as const
     await runChild('restore', 'restore', input)
     view.step('restore', 'done', id)
@@ -110,7 +117,7 @@ async function goBack({ source, requestedBy }: Input, view: View, { id, heavy, e
   }
 }
 
-/** What went wrong, without what would be next if it had been alone. */
+/** Returns the message without its next step, which does not apply to the combined failure. */
 const messageOf = (error: unknown): string => partsOf(error).message
 const causeOf = (error: unknown): string => `the migration failed: ${messageOf(error)}`
 const byHand = (source: string, id: string): string => restoreInPlace({ source, recoveryPoint: id, safetyBackup: false })

@@ -1,8 +1,9 @@
-/** What a type runs into that nobody wrote: without it such a run would stand still for ever. */
+/** The fallback for unknown workflow types, whose runs would otherwise hang forever. */
 import { workflowInfo } from '@temporalio/workflow'
 import { WORKFLOWS } from '../src/contract/inputs.ts'
 import { failure } from './lib/failure.ts'
 
+/** Always fails with INPUT_INVALID and lists the valid workflow types. */
 export async function noSuchWorkflow(): Promise<never> {
   const { workflowType } = workflowInfo()
   const types = Object.keys(WORKFLOWS).sort().join(', ')

@@ -1,4 +1,4 @@
-/** Tells people of incidents. Started every minute by a schedule, which gives each run what the one before it ended with. */
+/** The workflow that sends notifications about incidents. A schedule starts it every minute. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { NotifyActivities } from '../activities/notify.ts'
 import type { NotifyInput } from '../src/contract/inputs.ts'
@@ -9,16 +9,17 @@ import { control } from './lib/options.ts'
 import { createView, reporting } from './lib/view.ts'
 
 const { lookForIncidents } = proxyActivities<NotifyActivities>(control)
-/** Within a minute: what does not get through by then is sent by the next run. */
+/** The timeouts keep a run under a minute. The next run retries undelivered messages. */
 const { sendMessage, ping } = proxyActivities<NotifyActivities>({
   ...control,
   startToCloseTimeout: '15s',
   scheduleToCloseTimeout: '40s',
   retry: { initialInterval: '2s', backoffCoefficient: 2, maximumAttempts: 3 },
 })
-/** A slow channel leaves the rest to the next run, which would not begin before this one has ended. */
+/** Time budget per channel. The next run sends the remaining messages, and cannot start before this run ends. */
 const SENDING_MS = 30_000
 
+/** Sends the messages and pings that are due. The result is the state from which the next run continues. */
 export async function notify(given: NotifyInput): Promise<WorkflowResult<'notify'>> {
   parseInput('notify', given)
   const view = createView({ kind: 'notify' })
@@ -28,7 +29,7 @@ export async function notify(given: NotifyInput): Promise<WorkflowResult<'notify
     const byChannel = [...Map.groupBy(messages, ({ channel }) => channel)]
     const unsent = (await Promise.all([...byChannel.map(([, own]) => tell(watch, own)), ...pings.map((one) => pingFor(watch, one))])).flat()
     for (const { to, about, why } of unsent) view.step(`${to}: ${about}`, 'failed', why)
-    // A service that hears of this notices when no message gets through any more.
+    // The heartbeat reports undelivered messages, so that an external monitor notices when notifications fail.
     if (heartbeat) unsent.push(...(await beat(unsent.length > 0 ? 'fail' : 'success')))
     const outcome = unsent.length > 0 ? 'degraded' : 'success'
     view.outcome(outcome)
@@ -36,7 +37,7 @@ export async function notify(given: NotifyInput): Promise<WorkflowResult<'notify
   })
 }
 
-/** In order, since later ones refer to earlier ones. A channel that does not answer is left alone until the next run. */
+/** Sends the messages of one channel in order, because later messages refer to earlier ones. Stops if the channel does not respond. */
 async function tell(watch: Watch, messages: readonly Message[]): Promise<Unsent[]> {
   const started = Date.now()
   const unsent: Unsent[] = []
@@ -44,7 +45,7 @@ async function tell(watch: Watch, messages: readonly Message[]): Promise<Unsent[
   for (const message of messages) {
     const { channel, key, title, state } = message
     const told = watch.threads.find((thread) => thread.key === key)?.told ?? {}
-    // Owed from now on, even if the incident is over before it can be told.
+    // Marks the message as pending, so that it is sent even if the incident ends before the delivery succeeds.
     told[channel] ??= ''
     if (!isAnswering || Date.now() - started > SENDING_MS) continue
     const failures = await attempt(channel, title, async () => {
@@ -53,7 +54,7 @@ async function tell(watch: Watch, messages: readonly Message[]): Promise<Unsent[
       return lacking
     })
     unsent.push(...failures)
-    // One that is refused keeps no other from being taken.
+    // A rejected message does not block the following messages.
     isAnswering = failures.every(({ code }) => code === undefined || code === 'MESSAGE_REFUSED')
   }
   return unsent
@@ -73,7 +74,7 @@ function pingFor(watch: Watch, { source, signal, state }: Ping): Promise<Unsent[
   })
 }
 
-/** What was not sent, and why; nothing where all went well. */
+/** Runs one delivery. Returns its problem as a list with one entry, or an empty list on success. */
 async function attempt(to: string, about: string, act: () => Promise<string | undefined>): Promise<Unsent[]> {
   try {
     const lacking = await act()

@@ -1,4 +1,4 @@
-/** A database as it was at one moment, beside the live one, with proof of where replay stopped and the commands to copy from it. */
+/** The workflow that recovers a source to a point in time on a new instance. */
 import { type ActivityInterfaceFor, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { Base } from '../activities/find-base.ts'
@@ -18,6 +18,10 @@ import { createView, type View } from './lib/view.ts'
 
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 
+/**
+ * Restores a base backup to a new instance and replays WAL up to the target. The report shows where replay stopped, and the commands that
+ * copy tables back.
+ */
 export async function pointInTimeRecovery(given: PitrInput): Promise<RecoveryReport & Ended> {
   const input = parseInput('pointInTimeRecovery', given)
   const { source } = input
@@ -59,7 +63,7 @@ async function recover(input: Input, view: View, saga: Saga): Promise<RecoveryRe
   return fromPlaces(input, heavy, `pitr-${runId.slice(-12)}`, run)
 }
 
-/** From the base that was chosen, in the first repository where it is whole. */
+/** Selects the base backup, and runs the recovery from the first repository that has it intact. */
 async function fromPlaces(
   input: Input,
   heavy: Steps,
@@ -76,7 +80,7 @@ async function fromPlaces(
   let looks = 0
   const { result, place, warnings } = await wherever(
     { source, id: base.id, place: first, fixed: named !== undefined },
-    // A name of its own for each: what is frozen in the first takes nothing down that is made from the next.
+    // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     (at) => run(`${instance}${looks++ || ''}`, { base, ...at }),
   )
   const said = [...(instead === undefined ? [] : [instead]), ...warnings, ...(result.warnings ?? [])]

@@ -1,4 +1,4 @@
-/** Single recovery points: delete one, hold one; and the segment switch that bounds what an idle archive can lose. */
+/** Small maintenance workflows: delete a recovery point, hold or release one, and switch the WAL segment. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
@@ -14,6 +14,12 @@ import { createView, reporting } from './lib/view.ts'
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 const light = proxyActivities<RetentionActivities>(control)
 
+/**
+ * Deletes one recovery point.
+ *
+ * @throws CONFIRM_MISMATCH if `confirm` is not its id.
+ * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
+ */
 export async function deleteRecoveryPoint(given: DeleteInput): Promise<RetentionReport & Ended> {
   const { source, recoveryPoint, repository, confirm, requestedBy } = parseInput('deleteRecoveryPoint', given)
   const place = repository === undefined ? {} : { repository }
@@ -47,9 +53,10 @@ export async function deleteRecoveryPoint(given: DeleteInput): Promise<Retention
   )
 }
 
-/** Locked, held or needed since it was looked at: then it is still there. */
+/** Degraded if the recovery point still exists because it turned out to be locked, held or needed. */
 const leftOutcome = ({ locked, held, needed }: RetentionReport) => (locked.length + held.length > 0 || needed ? 'degraded' : 'success')
 
+/** Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, accepts the shrink that caused a hold. */
 export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<'holdRecoveryPoint'>> {
   const { source, recoveryPoint, repository, acceptShrink, actor, reason, ...input } = parseInput('holdRecoveryPoint', given)
   const held = input.held && !acceptShrink
@@ -73,6 +80,7 @@ export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<
   })
 }
 
+/** Archives the current WAL segment, which bounds the data loss of a mostly idle source. */
 export async function walSwitch(given: { source: string }): Promise<WorkflowResult<'walSwitch'>> {
   const { source } = parseInput('walSwitch', given)
   const view = createView({ source, kind: 'wal-switch' })

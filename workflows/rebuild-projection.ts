@@ -1,4 +1,4 @@
-/** One projection built anew from its events, through the application that owns it. */
+/** The workflow that rebuilds a projection from its events. */
 import { proxyActivities } from '@temporalio/workflow'
 import type { ApplicationActivities } from '../activities/applications.ts'
 import type { RebuildInput } from '../src/contract/inputs.ts'
@@ -11,6 +11,11 @@ import { createView } from './lib/view.ts'
 
 const { placeProjection } = proxyActivities<ApplicationActivities>(control)
 
+/**
+ * Has the application that owns a projection rebuild it.
+ *
+ * @throws BUSY if another rebuild of this projection is running.
+ */
 export async function rebuildProjection(given: RebuildInput): Promise<WorkflowResult<'rebuildProjection'>> {
   const { projection, parameters, requestedBy } = parseInput('rebuildProjection', given)
   const view = createView({ kind: 'rebuild' })

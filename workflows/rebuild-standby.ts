@@ -1,7 +1,4 @@
-/**
- * The side that does not take writes made a streaming standby of the one that does: after a restore of the pair, a lost
- * disk, a log that was gone too soon, or a failover to the home side. The primary goes on meanwhile.
- */
+/** The workflow that rebuilds the standby site of a failover group. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { HostActivities } from '../activities/host.ts'
 import type { PairActivities } from '../activities/pair.ts'
@@ -21,16 +18,20 @@ import { createView, type View } from './lib/view.ts'
 
 type Had = Awaited<ReturnType<HostActivities['lookAtRetired']>>['had']
 const HAD: Record<Had, string> = { nothing: 'new data', standby: 'a standby', own: 'data that may exist nowhere else' }
-/** One that was only stopped, or was away for a moment, has come back by then. */
+/** Time within which a standby that was merely stopped resumes streaming. */
 const BACK_MS = 30_000
 
 const { describeGroup } = proxyActivities<PairActivities>(control)
 
+/**
+ * Makes the non-primary site a streaming standby, while the primary keeps serving clients. Use it after a restore in place, a lost disk,
+ * missing WAL, or a failover to the configured primary site.
+ */
 export async function rebuildStandby(given: RebuildStandbyInput): Promise<StandbyReport & Ended> {
   const { group, requestedBy, streamed } = parseInput('rebuildStandby', given)
   const view = createView({ group, kind: 'rebuildStandby' })
   const lost: string[] = []
-  // As a part of another run it waits for no operator: that run says how it ended.
+  // A child run never waits for an operator. Its parent reports the failure.
   const run = workflowInfo().parent ? plainSteps(view) : createStepRunner(view, createSteering(view), lost)
   return recorded(
     view,
@@ -57,7 +58,7 @@ type Rebuilt = Pick<StandbyReport, 'method' | 'methodReason' | 'lost' | 'kept'>
 interface How {
   view: View
   run: StepRunner
-  /** It streamed until it was fenced: all that it has came from its primary. */
+  /** True if the site streamed until it was fenced, so all its data came from the primary. */
   streamed: boolean
 }
 
@@ -86,7 +87,7 @@ const retire = ({ group, to: site, toHost, epoch }: PairPlan, run: StepRunner) =
     act: () => stepsOn(toHost).retireStandby.executeWithOptions({ summary: `${site}, epoch ${epoch}` }, [{ group, site, epoch }]),
   })
 
-/** Where an operator skips it, as if nobody else had what it has. */
+/** Classifies the data of the fenced site. If an operator skips this step, assumes that the data exists nowhere else. */
 async function lookAt({ group, from: primary, to: site, toHost }: PairPlan, run: StepRunner): Promise<Had> {
   const found = await run<{ had: Had }>({
     name: `check ${site}`,
@@ -97,7 +98,7 @@ async function lookAt({ group, from: primary, to: site, toHost }: PairPlan, run:
   return found?.had ?? 'own'
 }
 
-/** Hours of copying are saved where all that it needs is to be started. */
+/** Starts the standby and returns true if it streams. This can save hours of copying. */
 async function comesBack({ group, from: primary, fromHost, to: site, toHost, epoch }: PairPlan, view: View): Promise<boolean> {
   const step = `start ${site}`
   view.step(step, 'running')
@@ -115,7 +116,7 @@ async function comesBack({ group, from: primary, fromHost, to: site, toHost, epo
   }
 }
 
-/** But for what a rebuild has left that was killed right before its end. */
+/** Handles a healthy standby. Only deletes old data that an interrupted rebuild may have left. */
 async function nothingToDo(survey: PairPlan, run: StepRunner): Promise<Rebuilt> {
   const kept = await removeKept(survey, run)
   return { method: 'none', lost: NOTHING, ...(kept !== undefined && { kept }) }

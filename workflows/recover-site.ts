@@ -1,7 +1,4 @@
-/**
- * Total loss: every member of a recovery set brought back over what was provided for it, in the order of its dependencies.
- * Knows nothing but the configuration, the keys and the repositories.
- */
+/** The workflow that restores a whole recovery set after a total loss. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { SetActivities } from '../activities/sets.ts'
 import type { RecoverSiteInput } from '../src/contract/inputs.ts'
@@ -15,11 +12,17 @@ import { control, dataOn } from './lib/options.ts'
 import { recorded } from './lib/record.ts'
 import { createView, type View } from './lib/view.ts'
 
-/** What is back now may lack what the set has: a new set would be taken as the newest from then on. */
+/** Warns against a new backup of the set: it would become the newest set, although the restored systems may be incomplete. */
 const MEND = 'repair the source that the message names, then restore only that one: docs/total-loss.md; do not back up the set before that'
 
 const light = proxyActivities<SetActivities>(control)
 
+/**
+ * Restores all members of a recovery set in dependency order. Needs only the configuration, the keys and the repositories.
+ *
+ * @throws CONFIRM_MISMATCH until `confirm` matches the digest of the target systems.
+ * @throws SET_INCOMPLETE if a required member could not be restored.
+ */
 export async function recoverSite(given: RecoverSiteInput): Promise<SiteRecoveryResult & Ended> {
   const input = parseInput('recoverSite', given)
   const { set, requestedBy } = input
@@ -67,7 +70,7 @@ async function recover(input: ReturnType<typeof parseInput<'recoverSite'>>, view
 
 type TargetOfMember = { source: string; fingerprint: string }
 
-/** What each member would be restored over: a system that does not answer is found out before anything is touched. */
+/** Reads the fingerprint of each target system, which also detects unreachable systems before anything changes. */
 async function fingerprints(record: SetRecord, hosts: ReadonlyMap<string, string | undefined>): Promise<TargetOfMember[]> {
   const there = record.members.filter(({ id }) => id !== undefined)
   return Promise.all(
@@ -82,11 +85,11 @@ async function fingerprints(record: SetRecord, hosts: ReadonlyMap<string, string
   )
 }
 
-/** Said as a warning: what runs is quarantined, and no primary before a person has made it one. */
+/** Returns the warning for a member on a new instance, which stays isolated until an operator makes it the primary. */
 const besideOf = ({ instance, host, connection }: RestoreReport): string =>
   `restored to the new instance ${instance}${host === undefined ? '' : ` on ${host}`} (${connection}). Make it the new primary by hand: docs/total-loss.md`
 
-/** After the members that it names; where one of those is not back, it is not begun. */
+/** Restores one member. Skips it if it has no recovery point, or if a member that it depends on was not restored. */
 async function restoreMember(
   { source, id, after, problem }: SetMember,
   before: readonly RecoveredMember[],
@@ -104,7 +107,7 @@ async function restoreMember(
     return { source, seconds: 0, warnings: [], problem: why }
   }
   view.step(source, 'running', id)
-  // Nothing is left to save: these systems are new, and somebody has confirmed each by its fingerprint.
+  // No safety backup is needed: the target systems are new, and the operator has confirmed their fingerprints.
   const over = confirm === BESIDE ? {} : { target: 'live', safetyBackup: false, confirm, ...how }
   try {
     const restored = await runChild('restore', source, { source, recoveryPoint: id, ...over, requestedBy })

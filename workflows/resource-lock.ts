@@ -1,7 +1,4 @@
-/**
- * The lock of one resource, as a run of its own: shows its holder, its age and who may pre-empt it. Requests arrive by
- * signal-with-start; answers go back by signal. A holder that ended without a release is found by asking Temporal.
- */
+/** The workflow that implements the lock of one resource. */
 import {
   allHandlersFinished,
   condition,
@@ -17,11 +14,14 @@ import { acquireSignal, lockAnswerSignal, lockQuery, type LockRequest, preemptSi
 import { PRIORITY } from '../src/contract/vocabulary.ts'
 import { control } from './lib/options.ts'
 
-/** Asked until there is an answer: a lock that failed would let the next one in beside its holder. */
+/** Retried without limit, because a failed lock workflow would let a second run acquire a held lock. */
 const { isRunOpen } = proxyActivities<LockActivities>({ ...control, retry: { initialInterval: '500ms', maximumInterval: '2s' } })
-/** A pre-empted holder has this long to let go: within ten seconds, of which timers that round up and the hops take two. */
+/** Grace period of a preempted holder. Timer rounding and signal delivery take the other two seconds of the ten-second target. */
 const PREEMPT_MS = 8_000
-/** How often a holder that others wait for is looked after: grows for the history's sake, a failover may be among them. */
+/**
+ * Interval for checking that the holder still runs while others wait. It grows to limit the history size, and is capped because a failover
+ * may be waiting.
+ */
 const LOOK_MS = { first: 2_000, most: 10_000 }
 
 interface Holder extends LockRequest {
@@ -35,6 +35,10 @@ export interface LockState {
   waiting: LockRequest[]
 }
 
+/**
+ * Grants a resource to one run at a time, in order of priority. A child run shares the lock of its parent, and a failover preempts holders
+ * of lower priority. Requests arrive by signal-with-start, and answers are sent as signals. Ends when no run holds or waits for the lock.
+ */
 export async function resourceLock(given: LockState): Promise<void> {
   const state: LockState = { ...given, waiting: [...given.waiting] }
   const inbox: LockRequest[] = []
@@ -126,7 +130,7 @@ async function grant(state: LockState, answer: Answer): Promise<void> {
   if (!(await answer(next, true))) state.holder = undefined
 }
 
-/** Frees the lock of a holder that is gone, and of one that was pre-empted and did not let go in time. */
+/** Frees the lock if its holder has ended, or was preempted and has exceeded the grace period. */
 async function lookAfter(state: LockState): Promise<void> {
   const { holder } = state
   if (!holder) return
@@ -142,7 +146,7 @@ function shown(holder: Holder) {
     what: holder.what,
     work: holder.work,
     since: new Date(holder.since).toISOString(),
-    // In a query a run's own clock stands where its last event left it.
+    // In a query, the workflow's own clock still shows the time of its last event.
     ageSeconds: Math.max(0, workflowInfo().unsafe.now() - holder.since) / 1000,
     mayBePreemptedBy: Object.entries(PRIORITY)
       .filter(([work, p]) => work === 'failover' && p > holder.priority)

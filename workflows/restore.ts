@@ -1,4 +1,4 @@
-/** A recovery point brought back: verified first, a safety backup of what it replaces, restored aside, asserted, swapped in one transaction. */
+/** The workflow that restores a recovery point to a new instance or in place. */
 import { type ActivityInterfaceFor, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities, Resolved } from '../activities/backup.ts'
 import type { ProofActivities } from '../activities/proof.ts'
@@ -24,11 +24,18 @@ import { createView, type View } from './lib/view.ts'
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 const { resolvePoint } = proxyActivities<ProofActivities>(control)
 
+/**
+ * Checks a recovery point and restores it. A restore in place stops the dependent applications, takes a safety backup, stages the data and
+ * commits it. A failure before the commit is rolled back.
+ *
+ * @throws CONFIRM_MISMATCH if a restore in place is not confirmed with the fingerprint of the live system.
+ * @throws INTEGRITY if no repository has the recovery point intact.
+ */
 export async function restore(given: RestoreInput): Promise<RestoreReport & Ended> {
   const input = parseInput('restore', given)
   const { source, target, requestedBy } = input
   const view = createView({ source, kind: `restore ${target}` })
-  // What is replaced is neither backed up nor failed over meanwhile.
+  // A restore in place also locks the source, which blocks concurrent backups.
   const resources = [`points/${source}`, ...(target === 'live' ? [`source/${source}`] : [])]
   const locking = { work: 'restore', wait: true, what: `restore of ${source}`, view } as const
   const saga = createSaga((name) => view.step(name, 'undone'))
@@ -63,7 +70,7 @@ async function bringBack(
   const { id, place: first, ready, warnings } = await findPoint(input, heavy, view)
   const other = pair === undefined ? undefined : await lookAtOther({ group: pair, host, view, saga })
   const around = ready.around ?? { applications: [], projections: [] }
-  // Before the safety backup: it has their last writes.
+  // Applications stop before the safety backup, so that it contains their last writes.
   const applications = await stopApplications(around, saga, view)
   const safety = target === 'live' && input.safetyBackup ? await safetyBackup(input, id, view) : undefined
   view.phase('restore')
@@ -109,8 +116,8 @@ interface Staging {
 }
 
 /**
- * Restored next to what is live, from the first repository where the point is whole. That reads all of it and compares its
- * digests, so damage is found before anything is replaced.
+ * Restores to a new instance or a staging area, from the first repository that has the recovery point intact. This reads all data and
+ * compares its digests, so damage is found before live data is replaced.
  */
 async function stage(wanted: Wanted, first: Place, fixed: boolean, { heavy, undo, saga }: Staging) {
   const { source, id, target, choice } = wanted
@@ -124,11 +131,11 @@ async function stage(wanted: Wanted, first: Place, fixed: boolean, { heavy, undo
   let tries = 0
   const { result, place, warnings } = await wherever({ source, id, place: first, fixed }, async (at) => {
     if (tries > 0) {
-      // The repository before this one may not even give the manifest that the removal needs.
+      // Cleans up through the new repository, because the failed one may be unable to provide the manifest.
       made = { ...at, instance: made.instance }
       await remove()
     }
-    // A name of its own for each: what is frozen in the first takes nothing down that is made from the next.
+    // Uses a new instance name per repository, so that a stale attempt cannot delete the new instance.
     made = { ...at, instance: `${name}${tries++ || ''}` }
     return heavy.restoreAside.executeWithOptions({ summary: `${id} ${target}` }, [{ ...wanted, ...made }])
   })
@@ -144,7 +151,7 @@ interface Chosen {
   warnings: string[]
 }
 
-/** The point that is meant, from a repository where nothing refuses its restore and all objects are there, by size and checksum. */
+/** Selects the recovery point and a repository in which the restore's checks pass and all objects have the right size and checksum. */
 async function findPoint(input: ReturnType<typeof parseInput<'restore'>>, heavy: ActivityInterfaceFor<Heavy>, view: View): Promise<Chosen> {
   const { source, target, confirm } = input
   const named: Place = input.repository === undefined ? {} : { repository: input.repository }
@@ -188,7 +195,7 @@ async function findPoint(input: ReturnType<typeof parseInput<'restore'>>, heavy:
   return { id, place: listed.place, ready: checked.result, warnings: said }
 }
 
-/** Nothing at all where nothing was chosen: the activities are then asked as ever. */
+/** Collects the restore options from the input. Omits `choice` if none is set. */
 function choiceOf({ parts, tables, into, mode, to, toSequence }: RestoreInput): { choice?: RestoreChoice } {
   const choice = {
     ...(parts && { parts }),
@@ -201,7 +208,7 @@ function choiceOf({ parts, tables, into, mode, to, toSequence }: RestoreInput): 
   return Object.keys(choice).length > 0 ? { choice } : {}
 }
 
-/** What is about to be replaced, as a recovery point of its own. */
+/** Backs up the live data that is about to be replaced, and returns the id of that recovery point. */
 async function safetyBackup(input: ReturnType<typeof parseInput<'restore'>>, id: string, view: View): Promise<string> {
   const { source, requestedBy } = input
   view.phase('safety backup')

@@ -1,4 +1,4 @@
-/** Keep and delete by pure rules: first the report, then exactly what it listed. */
+/** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
@@ -15,6 +15,10 @@ import { createView, reporting, type View } from './lib/view.ts'
 const { listSources, planRetention } = proxyActivities<RetentionActivities>(control)
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 
+/**
+ * Applies the retention rules to one or all sources. Builds a plan first, and deletes no recovery point that the plan does not list.
+ * Returns one report per source.
+ */
 export async function retention(given: RetentionInput): Promise<RetentionReport[]> {
   const input = parseInput('retention', given)
   const view = createView({ ...(input.source && { source: input.source }) })
@@ -37,7 +41,7 @@ export async function retention(given: RetentionInput): Promise<RetentionReport[
         failures.push(error)
       }
     }
-    // One source that is busy or broken keeps no other from being looked at; the run fails all the same.
+    // A busy or broken source does not stop the other sources, but the run still fails.
     if (failures.length > 0) throw failures[0]
     view.outcome(reports.some(fellShort) ? 'degraded' : 'success')
     return reports
@@ -72,7 +76,7 @@ function prune(view: View, source: string, { repository, dryRun }: RetentionInpu
     const report = await deletePlanned(pruning)
     const moved = await movePlanned(pruning)
     const snapshots = await expireSnapshots(pruning)
-    // After the points: what these needed of the archive goes as well; what stayed after all still needs it.
+    // WAL is pruned last, so that only the remaining recovery points protect it.
     const stayed = [...report.locked, ...report.held, ...(report.needed ?? []).map(({ id }) => id)]
     const leaving = report.delete.map(({ id }) => id).filter((id) => !stayed.includes(id))
     const logs = await pruneLogs(pruning, dryRun ? leaving : [])

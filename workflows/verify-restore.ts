@@ -1,4 +1,4 @@
-/** A recovery point proved: restored into a quarantined scratch instance, compared, recorded, destroyed. A failed proof fails the run. */
+/** The workflow that verifies a recovery point. */
 import { proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { ProofActivities } from '../activities/proof.ts'
@@ -18,6 +18,12 @@ import { createView, type View } from './lib/view.ts'
 const { resolveSource } = proxyActivities<BackupActivities>(control)
 const { resolvePoint } = proxyActivities<ProofActivities>(control)
 
+/**
+ * Verifies a recovery point and records the result. The depths `restore` and `full` restore it to an isolated scratch instance, which is
+ * removed unless `keep` is set.
+ *
+ * @throws VERIFY_FAILED if a check fails.
+ */
 export async function verifyRestore(given: VerifyRestoreInput): Promise<VerificationResult & Ended> {
   const input = parseInput('verifyRestore', given)
   const view = createView({ source: input.source, kind: input.depth })
@@ -36,7 +42,7 @@ export async function verifyRestore(given: VerifyRestoreInput): Promise<Verifica
   )
 }
 
-/** The notes name the objects that did not come back; a check knows only that a digest differs. */
+/** Lists the notes first, because they name the objects that were not restored. A failed check only shows that a digest differs. */
 function verificationFailed(source: string, proof: VerificationResult) {
   const { id, failures, notes = [], kept, instance } = proof
   const problems = [...notes.slice(0, 20), ...failures, ...warnIfNotRecorded(proof)]
@@ -55,7 +61,7 @@ async function prove(input: Input, view: View, pinned?: ArchivedPoint): Promise<
   const { source, depth, keep, thaw } = input
   const recoveryPoint = pinned?.id ?? input.recoveryPoint
   const named: Place = input.repository === undefined ? {} : { repository: input.repository }
-  // The store is asked only; else what a schedule proves is what can be read as it is.
+  // Depth `list` reads no data and also works on archived objects. Other depths prefer a readable recovery point, unless `thaw` is set.
   const reads = depth !== 'list'
   const { id, repository, instead, archived } = await resolvePoint({
     source,
@@ -78,7 +84,10 @@ async function prove(input: Input, view: View, pinned?: ArchivedPoint): Promise<
   return { ...result, ...place, ...(said.length > 0 && { warnings: said }) }
 }
 
-/** A restore that stumbled over the objects leaves no proof: one of depth read says which of them, and stands where they are. */
+/**
+ * Verifies at `depth`. A restore that fails on damaged or missing objects records nothing, so a verification at depth `read` follows and
+ * records the affected objects.
+ */
 async function deepLook(look: (depth: ProofDepth) => Promise<VerificationResult>, depth: ProofDepth): Promise<VerificationResult> {
   try {
     return await look(depth)
@@ -93,5 +102,5 @@ async function deepLook(look: (depth: ProofDepth) => Promise<VerificationResult>
 
 const isDeep = (depth: ProofDepth): boolean => depth === 'restore' || depth === 'full'
 
-/** A restore that was not right is the point's own fault: its copies are no better. */
+/** Returns the problem if a replica may help. A failed comparison after a restore would fail on every replica too. */
 const damage = ({ ok, depth, failures }: VerificationResult): string | undefined => (ok || isDeep(depth) ? undefined : failures.join('; '))

@@ -1,7 +1,9 @@
 /**
- * The leanest S3 client for the bare pipe: `bare-client.ts <put|get> <fifo> <key>`. Parts of 8 MiB, four at once, over
- * the same kind of connection as Holdfast's, without a digest. It says `ready` when it is loaded and then waits for the
- * other end of the FIFO, so that its start does not count: a worker is up already, too.
+ * Minimal S3 client for the baseline shell pipeline: `bare-client.ts <put|get> <fifo> <key>`.
+ *
+ * It uploads four 8 MiB parts at a time over the same kind of connection as Holdfast, and computes no checksum. It prints `ready` once it
+ * has loaded and then waits for the other end of the FIFO. This excludes its start-up time, since a Holdfast worker is also running
+ * already.
  */
 import { createReadStream, createWriteStream } from 'node:fs'
 import type { Readable } from 'node:stream'

@@ -1,4 +1,4 @@
-/** The bare pipe, as an administrator would write it in a shell, with the lean client at its end. */
+/** The baseline for logical backups and restores: a plain shell pipeline connected to the minimal S3 client. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -11,14 +11,14 @@ import { cpuSeconds } from './rounds.ts'
 const CLIENT = fileURLToPath(new URL('./bare-client.ts', import.meta.url))
 
 export interface BarePipe {
-  /** Runs `<script> > $FIFO` (put) or `<script> < $FIFO` (get); resolves when both ends have ended well. */
+  /** Runs `<script> > $FIFO` (put) or `<script> < $FIFO` (get). Resolves when the script and the client have both succeeded. */
   run(script: string, env: Record<string, string>): Promise<void>
-  /** CPU seconds that the client spent on being loaded. */
+  /** CPU seconds that the client spent on start-up. */
   readonly loadCpu: number
   end(): Promise<void>
 }
 
-/** Starts the client and waits until it is loaded. */
+/** Starts the S3 client and waits until it has loaded. */
 export async function openPipe(
   verb: 'put' | 'get',
   options: { dir: string; s3: S3Server; bucket: string; key: string; signal: AbortSignal },

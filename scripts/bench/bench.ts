@@ -1,23 +1,23 @@
-/** What every part of the benchmarks is given. */
+/** The context that is passed to every benchmark. */
 import type { Row } from './rows.ts'
 
 export interface Bench {
-  /** Of the run, removed at its end; reachable for the user of the database programs. */
+  /** Temporary directory, removed when the benchmark group ends. The PostgreSQL OS user can access it. */
   dir: string
   signal: AbortSignal
   say(line: string): void
-  /** Ends in reverse order when the part's group has ended, or at Ctrl-C. */
+  /** Cleanup actions run in reverse order when the benchmark group ends, or on Ctrl-C. */
   cleanup: { add(what: () => Promise<void>): void }
-  /** Bytes of the database. */
+  /** Size of the database, in bytes. */
   size: number
-  /** Bytes of the long stream. */
+  /** Size of the long stream in the memory benchmark, in bytes. */
   stream: number
   rounds: number
   cores: number
   add(row: Row): void
 }
 
-/** A promise that nobody can stop, given up at Ctrl-C: what it waits for is ended by the cleanup. */
+/** Waits for a promise that cannot be cancelled, but rejects as soon as `signal` aborts. The cleanup stops the underlying work. */
 export function orStopped<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   promise.catch(() => {})
   return Promise.race([

@@ -1,4 +1,4 @@
-/** How long the history of one backup is, of a source with 200 tables. */
+/** Counts the workflow history events of one backup of a source with 200 tables. */
 import type { Stack } from '../quickstart/stack.ts'
 import type { Bench } from './bench.ts'
 import { whileWorking } from './stack.ts'

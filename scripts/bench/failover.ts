@@ -1,4 +1,4 @@
-/** A planned failover on the quickstart's pair, and back again by hand: clean stop, pg_promote, nsupdate. */
+/** Times a planned failover of the quickstart's failover group against a manual switch back (clean stop, `pg_promote`, `nsupdate`). */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type FailoverReport, PHASES } from '../../src/contract/failover.ts'
@@ -20,7 +20,7 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   const outage: number[] = []
   const bare: number[] = []
   const phases: Record<string, number[]> = {}
-  // The first of each is not counted: it compiles, connects and makes what later ones find.
+  // Round 0 is a warm-up and is not counted, because it includes compilation, connections and other one-time setup.
   for (let number = 0; number <= bench.rounds; number++) {
     bench.signal.throwIfAborted()
     const counted = number > 0
@@ -68,7 +68,7 @@ async function holdfast(stack: Stack, number: number): Promise<FailoverReport> {
   return resultOf<FailoverReport>(handle)
 }
 
-/** What an administrator types. Nothing is proved. */
+/** Switches sites with the commands that an administrator would type, without any checks. Returns the duration in seconds. */
 async function byHand({ dns }: Stack, { from, to }: { from: PairSite; to: PairSite }): Promise<number> {
   const started = performance.now()
   const stopped = await from.supervise('stop')
@@ -88,7 +88,7 @@ async function byHand({ dns }: Stack, { from, to }: { from: PairSite; to: PairSi
   return (performance.now() - started) / 1000
 }
 
-/** Not measured: the side that was stopped follows the other, and the pair is as it was before the round. */
+/** Restarts the stopped site as a standby of `primary`, which restores the state from before the round. Not timed. */
 async function followAgain(site: PairSite, primary: PairSite, slot: string): Promise<void> {
   const { address, port } = primary.config
   await primary.query(
@@ -110,7 +110,10 @@ async function followAgain(site: PairSite, primary: PairSite, slot: string): Pro
   await onNewTimeline(site, primary)
 }
 
-/** What a standby follows stands in its control file only after its next restart point: without one the next failover takes it for one of the old timeline. */
+/**
+ * Waits until the standby's control file shows the primary's timeline. PostgreSQL records it only at the next restartpoint, and until then
+ * the next failover would consider the standby to be on the old timeline.
+ */
 async function onNewTimeline(site: PairSite, primary: PairSite): Promise<void> {
   const timelineOf = async (one: PairSite) => Number((await one.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
   await primary.query('checkpoint')

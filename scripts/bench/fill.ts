@@ -1,9 +1,9 @@
-/** Rows like those of a shop: words that compress and digests that do not, with two indexes for each table. */
+/** Fills the benchmark database with order tables. Each has two indexes and a mix of compressible text and incompressible hashes. */
 import type { Cluster } from '../toolbox/postgres.ts'
 import { type Bench, orStopped } from './bench.ts'
 import { DATABASE } from './names.ts'
 
-/** Heap and indexes together. */
+/** Includes the heap and the indexes. */
 const BYTES_PER_ROW = 210
 
 export async function fill(cluster: Cluster, { size, say, signal }: Bench, tables: number): Promise<void> {
@@ -12,7 +12,7 @@ export async function fill(cluster: Cluster, { size, say, signal }: Bench, table
   for (let number = 1; number <= tables; number++) {
     await orStopped(cluster.query(statementsFor(`orders_${number}`, rows), DATABASE), signal)
   }
-  // Else the first who reads writes what the transactions left open.
+  // Otherwise the first reader would have to write the hint bits.
   await orStopped(cluster.query('vacuum freeze analyze', DATABASE), signal)
   await cluster.query('checkpoint', DATABASE)
   const [row] = await cluster.query(`select pg_size_pretty(pg_database_size('${DATABASE}')) as size`)

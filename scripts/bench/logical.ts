@@ -1,4 +1,4 @@
-/** A dump through Holdfast against the pipe that anybody could write in a shell. */
+/** Times a logical backup with Holdfast against a plain `pg_dump` shell pipeline. */
 import { createSink } from '../../src/pipeline/capture.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { POSTGRES_BIN } from '../toolbox/postgres.ts'

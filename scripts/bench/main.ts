@@ -1,4 +1,4 @@
-/** `npm run bench`: Holdfast against the bare tools, side by side in one run. */
+/** `npm run bench`: compares Holdfast with the underlying tools, measuring both in the same run. */
 import { chmod, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { availableParallelism, tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -46,14 +46,17 @@ async function main(): Promise<number> {
   return abort.signal.aborted ? 130 : failed ? 1 : 0
 }
 
-/** Twice the database, and never more than the promise is about. */
+/** Returns the default stream size in bytes: twice the database size, limited to between 500 MB and 5 GB. */
 function longStream(size = 0): number {
   return Math.min(Math.max(2 * size, 5e8), 5e9)
 }
 
 type Given = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
 
-/** One group after the other, each with its own servers; a group that fails takes the others' figures with it into no grave. */
+/**
+ * Runs the groups in sequence, each with its own servers. A failed group does not discard the results of the others. Returns true if
+ * anything failed.
+ */
 async function runGroups(given: Given, only: readonly string[], rows: Row[]): Promise<boolean> {
   let failed = false
   try {

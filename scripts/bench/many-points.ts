@@ -1,4 +1,4 @@
-/** A repository in a folder as a company has it after months: 100 sources with 200 recovery points each, every fourth verified. */
+/** Builds a large folder repository: 100 sources with 200 recovery points each, of which every fourth is verified. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { stringify } from 'yaml'
@@ -13,10 +13,13 @@ const SOURCES = 100
 const POINTS = 200
 const HOUR = 3_600_000
 const PARTS = ['database', 'globals']
-/** An age recipient that nobody has the key of: nothing is encrypted here. */
+/** A placeholder age recipient. The benchmark encrypts nothing. */
 const RECIPIENT = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p'
 
-/** Resolves to the configuration file. The files are not synced, which the store would do for each. */
+/**
+ * Creates the repository and returns the path of its configuration file. Writes the files directly, because the store would fsync each of
+ * them.
+ */
 export async function makeManyPoints(dir: string): Promise<string> {
   const signing = { keyId: 'bench', ...generateSigningKey() }
   const signer = createSigner(signing)

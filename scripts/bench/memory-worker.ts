@@ -1,6 +1,7 @@
 /**
- * A worker process that streams noise: `memory-worker.ts <config> <roles> <bytes>`. Prints as JSON how many MB were
- * resident when it was ready and at the most while it streamed, both as the kernel counts them.
+ * A worker process that uploads random data: `memory-worker.ts <config> <roles> <bytes>`.
+ *
+ * Prints JSON with its resident memory in MB as reported by the kernel, both after start-up and at the peak during the upload.
  */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { loadConfig } from '../../src/config/load.ts'
@@ -15,7 +16,7 @@ const repository = config.repositories['hot']
 if (!repository) throw new Error('the config has no repository hot')
 const worker = await startWorker(config, parseRoles(roles))
 const ready = resident('VmRSS')
-// The kernel forgets the most it has seen: what counts is the stream.
+// Reset the kernel's peak RSS counter, so that only the upload is measured.
 writeFileSync('/proc/self/clear_refs', '5')
 const store = await openStore('hot', repository)
 const sink = createSink({ store, prefix: `memory/${bytes}/`, attempt: 1, recipients: config.encryption.recipients })

@@ -1,4 +1,4 @@
-/** What a worker process holds resident while it streams: little, and as much of a long stream as of a short one. */
+/** Measures the resident memory of a worker during an upload. It should be small and independent of the stream's length. */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -13,7 +13,7 @@ import type { Bench } from './bench.ts'
 import { BUCKET } from './names.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 
-/** The worker's own program: this one is started with the same flags of Node. */
+/** The worker's entry point. The measured process is started with the same Node flags. */
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const WORKER = fileURLToPath(new URL('./memory-worker.ts', import.meta.url))
 const MOST = 200

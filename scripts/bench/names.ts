@@ -1,4 +1,4 @@
-/** What things are called in the benchmarks' own servers. */
+/** Names of the database, bucket and pgBackRest stanza that the benchmarks create. */
 export const DATABASE = 'bench'
 export const BUCKET = 'backups'
 export const STANZA = 'bench'

@@ -1,4 +1,4 @@
-/** The parts of the benchmarks, grouped by the servers that they share. */
+/** The list of benchmarks, grouped by the servers that they share. */
 import type { Bench } from './bench.ts'
 import { benchEvents } from './events.ts'
 import { benchFailover } from './failover.ts'

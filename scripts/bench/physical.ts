@@ -1,4 +1,4 @@
-/** Physical backups through Holdfast against `pgbackrest backup` of the same stanza into the same repository. */
+/** Times physical backups with Holdfast against `pgbackrest backup` of the same stanza into the same repository. */
 import { run } from '../../src/process/run.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { OS_USER } from '../toolbox/postgres.ts'

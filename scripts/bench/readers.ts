@@ -1,4 +1,4 @@
-/** How long somebody who reads has to wait while a backup runs, next to a table that a cache refills twice a second. */
+/** Measures how long a logical backup blocks the readers of a table that is truncated and refilled twice a second. */
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
 import { logicalSource } from '../../src/config/schema.ts'
@@ -13,7 +13,7 @@ import type { BenchSource } from './source.ts'
 
 const DATABASE = 'busy'
 const TABLES = 200
-/** Of each kind, one after the other, in a round. */
+/** Number of consecutive backups per variant and round. */
 const BACKUPS = 4
 const REFILL_MS = 500
 const REFILL = 'begin; truncate stage; insert into stage select generate_series(1, 100); commit'
@@ -32,7 +32,8 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
     run: async () => {
       const waits = await watched(cluster, async () => {
         for (let taken = 0; taken < BACKUPS; taken++) {
-          // A refill that waited ends with the backup: each next one would come equally late, and miss most of a short dump.
+          // Vary the delay. A blocked refill finishes together with the backup, so later refills would always start at the same offset and
+          // miss most of a short dump.
           await pause((REFILL_MS * taken) / BACKUPS)
           await backup()
         }
@@ -55,13 +56,13 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
       },
       longest['backup'] ?? [],
       longest['pg_dump alone'] ?? [],
-      // A backup compresses, encrypts and uploads while it holds its locks.
+      // The extra second is allowed because a backup compresses, encrypts and uploads while it holds its locks.
       { factor: 1, plusSeconds: 1 },
     ),
   )
 }
 
-/** Seconds of the longest read of the table that is refilled, while the work is done. */
+/** Runs `work` while the table is refilled and read continuously. Returns the duration of the slowest read in seconds. */
 async function watched({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
   const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [pg.Client, pg.Client]
   await Promise.all([writer.connect(), reader.connect()])

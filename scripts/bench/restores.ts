@@ -1,4 +1,4 @@
-/** Restores and proofs through Holdfast against a bare restore that ends at the same place: a server that answers. */
+/** Times restores and verifications with Holdfast against a manual restore. Both end with a server that accepts queries. */
 import { appendFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
@@ -18,9 +18,9 @@ import { compared, median, round } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
 export interface Wanted {
-  /** The row of the restore alone. */
+  /** Whether to measure the restore alone. */
   restore: boolean
-  /** The rows of verifyRestore. */
+  /** Whether to measure `verifyRestore`. */
   verify: boolean
 }
 
@@ -59,7 +59,7 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
   bench.add(compared(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
 }
 
-/** `shape` says how the rows are spread over tables. */
+/** Benchmarks a logical restore. `shape` describes, for the report, how the rows are distributed over tables. */
 export async function benchLogicalRestore(
   bench: Bench,
   source: BenchSource,
@@ -124,13 +124,13 @@ async function measure(bench: Bench, source: BenchSource, { driver, manifest, ba
   })
   const restore: Variant = { name: 'restore', run: () => driver.restore(context, manifest, artifacts, { dir }), after: destroy }
   const proofs = wanted.verify ? [proof('restore'), proof('full')] : []
-  // The default for a physical source: its recovery points have no digests of rows.
+  // By default, the recovery points of a physical source have no row digests.
   const { content: _, ...withoutDigests } = manifest
   if (wanted.verify && manifest.reference) proofs.push({ ...proof('full', withoutDigests), name: NO_BARRIER })
   return alternate([bare, ...(wanted.restore ? [restore] : []), ...proofs], bench)
 }
 
-/** The backup that the point references, to its mark. */
+/** Baseline: restores the recovery point's pgBackRest backup and replays WAL up to its restore point. */
 function barePhysical(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
   const dir = join(bench.dir, 'scratch', 'bare')
   const { reference, consistency } = manifest

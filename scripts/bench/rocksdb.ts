@@ -1,4 +1,4 @@
-/** A RocksDB store that is backed up, verified and restored, against tar of a checkpoint in a shell. */
+/** Times the backup, verification and restore of a RocksDB store against `tar` of a checkpoint in a shell pipeline. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
@@ -19,7 +19,7 @@ import { makeIdentity, take } from './source.ts'
 
 const VALUE_BYTES = 1000
 const KEY_BYTES = 16
-/** From here on a round takes minutes, and none is spent on caches. */
+/** From this store size on, a round takes minutes, so the warm-up round is skipped. */
 const LONG = 5e9
 
 interface Stage {
@@ -27,7 +27,7 @@ interface Stage {
   store: Store
   recipient: string
   identityFile: string
-  /** Runs a script in the folder of the benchmark. */
+  /** Runs a bash script in the benchmark's directory. */
   shell(script: string): Promise<unknown>
 }
 

@@ -1,14 +1,14 @@
-/** Side by side: every variant once in each round, in an order that turns, so that a slow minute hits all of them. */
+/** Runs each variant once per round in rotating order, so that a temporary slowdown of the machine affects all variants alike. */
 import { readFileSync } from 'node:fs'
 import { median, round } from './rows.ts'
 
 export interface Variant {
   name: string
-  /** What is measured. `lap` keeps the time so far under a name of its own. */
+  /** The timed work. `lap` records the elapsed time under a separate name. */
   run(lap: (name: string) => void): Promise<unknown>
-  /** CPU seconds that were spent before `run` and are counted only when their process ends within it. */
+  /** CPU seconds to subtract. A child process that was started before `run` and exits during it has all of its CPU time counted. */
   cpuBefore?(): number
-  /** Before and after, not measured. */
+  /** Setup and teardown, which are not timed. */
   before?(): Promise<unknown>
   after?(): Promise<unknown>
 }
@@ -17,18 +17,18 @@ export interface RoundsOptions {
   rounds: number
   signal: AbortSignal
   say(line: string): void
-  /** Servers whose CPU is counted with that of this process and its children. */
+  /** Returns the PIDs of servers whose CPU time is added to the CPU time of this process and its children. */
   servers?: () => number[]
-  /** False leaves out the round that only warms caches. */
+  /** If false, skips the round that only warms up caches. */
   warm?: boolean
 }
 
 export interface Samples {
-  /** Seconds of each round, by variant or lap. */
+  /** Elapsed seconds per round, by variant or lap. */
   seconds: Record<string, number[]>
   /** CPU seconds of this process, its children and the servers, by variant. */
   cpu: Record<string, number[]>
-  /** Cores of the machine that were busy meanwhile, with everything else that runs on it. */
+  /** Average number of busy cores per round, by variant. Includes unrelated processes on the machine. */
   busy: Record<string, number[]>
 }
 
@@ -71,7 +71,7 @@ async function once(
   }
 }
 
-/** "CPU 12.3 s against 11.8 s (1.04×), 1.9 of 2 cores busy": said with each ratio of programs that compute. */
+/** Formats the CPU comparison for a CPU-bound benchmark, like "CPU 12.3 s against 11.8 s (1.04×)", followed by the number of busy cores. */
 export function cpuText({ cpu, busy }: Samples, ours: string, bare: string, cores: number): string {
   const [a, b] = [median(cpu[ours] ?? []), median(cpu[bare] ?? [])]
   return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${busyText({ busy }, ours, cores)}`
@@ -87,7 +87,9 @@ function append(into: Record<string, number[]>, name: string, value: number): vo
 
 const TICKS = 100
 
-/** With that of children that have ended: a server's sessions count once they are closed. */
+/**
+ * Returns the total CPU seconds of the processes and their exited children. A server's sessions therefore count only once they have closed.
+ */
 export function cpuSeconds(processes: readonly string[]): number {
   const ticks = processes.map((one) => {
     const fields = readFileSync(`/proc/${one}/stat`, 'utf8')

@@ -1,18 +1,18 @@
-/** What the benchmarks say: one row for each promise, as a table for people and as JSON. */
+/** Benchmark results, one row per performance goal, and their text format. */
 
 export interface Row {
   name: string
   against: string
-  /** Holdfast's median over the bare median; absent where the row is a value. */
+  /** Holdfast's median divided by the baseline's median. Absent if the row has a `value` instead. */
   ratio?: number
-  /** MB or events, where nothing is divided. */
+  /** An absolute result, such as MB or a number of events. */
   value?: number
-  /** The ratio or value that meets the goal in this run: "plus 2 s" is already counted in. */
+  /** The highest ratio or value that meets the goal in this run. A fixed allowance such as "plus 2 s" is already included. */
   goal: number
   goalText: string
-  /** What keeps it from being better, with what was measured of that. */
+  /** Describes the bottleneck, with the related measurements. */
   limit: string
-  /** Medians, and the least and greatest ratio of a round: where they are far apart the machine was not quiet. */
+  /** The two medians, and the lowest and highest ratio of any round. A wide spread means that the machine was under other load. */
   seconds?: number
   againstSeconds?: number
   spread?: [number, number]
@@ -23,7 +23,7 @@ export interface Goal {
   plusSeconds?: number
 }
 
-/** A row of two series that were measured in the same rounds. */
+/** Builds a result row from two series that were measured in the same rounds. */
 export function compared(
   names: { name: string; against: string; limit: string },
   ours: readonly number[],
@@ -55,7 +55,7 @@ export function round(value: number, digits: number): number {
   return Number(value.toFixed(digits))
 }
 
-/** The rows as lines; the limit of each below it. */
+/** Formats the rows as text, each followed by its baseline and its bottleneck. */
 export function table(rows: readonly Row[]): string {
   const lines = rows.flatMap((row) => [
     `${mark(row)} ${row.name}: ${figure(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (here ${row.goal}×)` : ''}`,

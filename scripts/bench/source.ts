@@ -1,4 +1,4 @@
-/** One database of the size asked for, its stanza and its bucket: what the backups and restores are measured on. */
+/** The fixture for the backup and restore benchmarks: a database of the requested size, its pgBackRest stanza and a bucket. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { logicalSource, physicalSource } from '../../src/config/schema.ts'
@@ -31,13 +31,13 @@ export interface BenchSource {
   backrestConfig: string
   logical: SourceDriver
   physical: SourceDriver
-  /** The same with a barrier: its proofs compare contents. */
+  /** The physical driver with `barrier: true`, so that verifications compare table contents. */
   physicalBarrier: SourceDriver
   artifacts: ArtifactSource
   context: DriverContext
-  /** Preflight and capture, as the dump activity does them, under an id that was not used before. */
+  /** Runs the preflight and the backup as the dump activity does, under a new recovery point ID. */
   take(driver: SourceDriver, kind?: PointKind, base?: Manifest): Promise<Manifest>
-  /** Removes what a backup stored beside pgBackRest's repository. */
+  /** Deletes the artifacts of a backup. Leaves the pgBackRest repository unchanged. */
   forget(manifest: Manifest): Promise<void>
   servers(): number[]
 }
@@ -55,7 +55,7 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
   const cluster = await createCluster({
     dir: join(dir, 'cluster'),
     dbname: DATABASE,
-    // Nothing but the benchmark is to work there.
+    // Disable background work that would distort the measurements.
     settings: {
       autovacuum: 'off',
       shared_buffers: '128MB',
@@ -112,7 +112,10 @@ export function openBucket(s3: S3Server): Store {
   )
 }
 
-/** Archiving begins behind the load, whose WAL no backup needs. */
+/**
+ * Creates the stanza and enables WAL archiving. Called after the data load, whose WAL no backup needs. Returns the path of the pgBackRest
+ * configuration.
+ */
 async function archived(cluster: Cluster, s3: S3Server, dir: string): Promise<string> {
   const file = await writePgbackrestConfig({
     dir: join(dir, 'backrest'),

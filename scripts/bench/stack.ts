@@ -1,4 +1,4 @@
-/** The quickstart's stack with what the benchmarks need in its database: a pair, Temporal, a worker, name server, S3. */
+/** Starts the quickstart's servers (two PostgreSQL sites, Temporal, a worker, DNS and S3) and adds the tables that the benchmarks need. */
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { createCleanup, type Stack, startStack } from '../quickstart/stack.ts'
 import { type Bench, orStopped } from './bench.ts'
@@ -6,7 +6,7 @@ import { type Bench, orStopped } from './bench.ts'
 const SMALL_TABLES = 200
 
 export async function benchStack(bench: Bench): Promise<Stack> {
-  // As the part's own: it also ends what is still starting when the stop comes.
+  // Registered before the start, so that an interrupt also stops a partly started stack.
   const cleanup = createCleanup()
   bench.cleanup.add(cleanup.end)
   const stack = await startStack(bench.say, cleanup, bench.signal)
@@ -23,7 +23,7 @@ export async function benchStack(bench: Bench): Promise<Stack> {
   return stack
 }
 
-/** A run of the worker's, given up at Ctrl-C and when the worker has ended: nobody would finish it. */
+/** Waits for a workflow result. Rejects on Ctrl-C, or if the worker exits, because the workflow could then never finish. */
 export function whileWorking<T>(stack: Stack, run: Promise<T>, signal: AbortSignal): Promise<T> {
   const ended = stack.workerEnded.then((code): never => {
     throw new Error(`the worker has ended with ${code}: see ${stack.dir}/worker.log`)

@@ -1,4 +1,7 @@
-/** What it costs to say how 20,000 recovery points of 100 sources stand: for a command, and for a server that looks again and again. */
+/**
+ * Measures the CPU cost of the status of 20,000 recovery points in 100 sources, for one command and for a server that refreshes it
+ * repeatedly.
+ */
 import { fileURLToPath } from 'node:url'
 import { loadConfig } from '../../src/config/load.ts'
 import { EXIT } from '../../src/core/errors.ts'

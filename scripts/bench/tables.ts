@@ -1,4 +1,4 @@
-/** A database of 100 equal tables: what it costs to restore one of them, and to back up after one has changed. */
+/** Measures, in a database of 100 equal tables, the restore of a single table and a backup after a single table has changed. */
 import { join } from 'node:path'
 import type { RestoreChoice } from '../../src/drivers/driver.ts'
 import type { Bench } from './bench.ts'

@@ -1,4 +1,7 @@
-/** Exit code 0 while a worker of this machine polls the task queue. `node scripts/compose/healthy.ts temporal:7233 holdfast` */
+/**
+ * Container health check: exits with 0 if a worker on this host polls the task queue. Usage: `node scripts/compose/healthy.ts temporal:7233
+ * holdfast`
+ */
 import { hostname } from 'node:os'
 import { connectClient } from '../../src/temporal/connection.ts'
 

@@ -1,6 +1,6 @@
 /**
- * Everything secret of the sample in docker-compose.yml, made at its first start into a volume: no secret stands in a
- * file of the project. `node scripts/compose/keys.ts /keys`
+ * Generates the secrets of the docker-compose.yml sample into a volume on first start, so that the project contains no secrets. Usage:
+ * `node scripts/compose/keys.ts /keys`
  */
 import { randomBytes } from 'node:crypto'
 import { existsSync } from 'node:fs'
@@ -12,7 +12,7 @@ import { makeCertificate } from '../toolbox/certificate.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { sampleConfig } from './sample-config.ts'
 
-/** Writes the folder's `made`, whole or not at all; one that is there is kept. */
+/** Atomically creates `<folder>/made` with the secrets and holdfast.yaml, unless it exists. Returns its path. */
 export async function makeKeys(folder: string, names = ['DNS:s3', 'DNS:localhost', 'IP:127.0.0.1']): Promise<string> {
   const made = join(folder, 'made')
   if (existsSync(made)) return made
@@ -34,7 +34,7 @@ export async function makeKeys(folder: string, names = ['DNS:s3', 'DNS:localhost
   await secret('pgbackrest-passphrase', randomBytes(24).toString('hex'))
   await secret('connection', `host=east port=5432 user=postgres dbname=shop password=${password}`)
   await writeFile(join(fresh, 'holdfast.yaml'), sampleConfig({ keys: made, recipient, publicKey: signing.publicKey }))
-  // PostgreSQL's user passes through to the authority's certificate, and reads nothing else.
+  // The PostgreSQL OS user may traverse the directories to read the CA certificate, but cannot read the secrets.
   for (const [path, mode] of [
     [fresh, 0o711],
     [join(fresh, 'tls'), 0o711],

@@ -1,4 +1,4 @@
-/** The holdfast.yaml of the sample in docker-compose.yml: one database on two sites, backed up to the S3 server beside it. */
+/** The holdfast.yaml of the docker-compose.yml sample: one database on two sites, backed up to the sample's S3 server. */
 import { stringify } from 'yaml'
 
 export const SITE_DIR = '/srv/site'

@@ -1,6 +1,7 @@
 /**
- * One site of the sample pair: PostgreSQL under the project's supervisor, and the worker that acts on this host. The
- * first start makes the primary, or clones the standby. `SITE=east PEER=west node scripts/compose/site.ts`
+ * Runs one site of the docker-compose.yml sample: PostgreSQL under the project's supervisor, and the worker for this host.
+ *
+ * The first start creates the primary or clones the standby. Usage: `SITE=east PEER=west node scripts/compose/site.ts`
  */
 import { existsSync } from 'node:fs'
 import { appendFile, chmod, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
@@ -23,7 +24,7 @@ const here = {
   peer: env('PEER', 'west'),
   dir: env('SITE_DIR', SITE_DIR),
   keys: env('KEYS', '/keys/made'),
-  /** What PostgreSQL listens on: everything in a container, one loopback address where two sites share a machine. */
+  /** PostgreSQL's listen address: `*` in a container, or a single loopback address if two sites share a machine. */
   listen: env('LISTEN', '*'),
   port: Number(env('PGPORT', '5432')),
   s3: env('S3_ENDPOINT', 'https://s3:7070'),
@@ -40,7 +41,7 @@ async function main(): Promise<number> {
   if (!existsSync(join(here.dir, 'site.json'))) await (isPrimary ? makePrimary() : cloneStandby())
   const supervisor = await startHere('supervisor', ['scripts/toolbox/supervisor.ts', 'run', here.dir])
   await until(() => ask(here.dir, 'status').catch(() => false as const), { timeoutMs: 60_000, what: 'the supervisor' })
-  // A side that was fenced refuses to start, and stays down until failback: its worker is needed for that.
+  // A fenced site refuses to start and stays down until the failback. The worker is started anyway, because the failback needs it.
   say(`${here.site}: ${(await ask(here.dir, 'start')).message}`)
   if (isPrimary) await createStanza(backrest, STANZA).catch((error: Error) => say(`stanza: ${error.message}`))
   const worker =
@@ -109,7 +110,7 @@ async function makePrimary(): Promise<void> {
 async function cloneStandby(): Promise<void> {
   say(`${here.site}: cloning ${here.peer}`)
   const data = join(here.dir, 'data')
-  // The primary is stopped once more after it was made: whoever comes then comes again.
+  // The primary restarts once after its creation, so retry a clone that fails.
   await until(
     () =>
       clone(data).then(
@@ -140,7 +141,7 @@ async function clone(data: string): Promise<void> {
 
 const clear = () => rm(join(here.dir, 'data'), { recursive: true, force: true })
 
-/** Written last: a start that was broken off begins again. */
+/** Writes site.json. This must be the last step, so that an interrupted initialization starts over. */
 const finish = () =>
   writeFile(join(here.dir, 'site.json'), JSON.stringify({ dataDir: join(here.dir, 'data'), binDir: POSTGRES_BIN, restartSeconds: 5 }))
 

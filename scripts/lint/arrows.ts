@@ -1,23 +1,23 @@
-/** Which folder may import which: the arrows of CONTRIBUTING.md, as data. */
+/** The rules from CONTRIBUTING.md on which folder may import which. */
 import { builtinModules } from 'node:module'
 import { posix } from 'node:path'
 import type { Import } from './imports.ts'
 
 interface Rule {
-  /** Folder of the importing file; the longest that fits is the one that holds. */
+  /** Folder of the importing file. The longest matching folder applies. */
   from: string
   /** Folders that it may import. */
   may: readonly string[]
-  /** Folders of which it may import types only. */
+  /** Folders from which it may import only types. */
   types?: readonly string[]
-  /** Packages that have no place there. */
+  /** Matches the packages that it must not import. */
   never?: RegExp
 }
 
 const NODE = `node:|(?:${builtinModules.join('|')})$`
 const NO_TEMPORAL = /^@temporalio\//
 
-/** Free of Temporal, so that they can be used and tested without one. */
+/** These folders must not import Temporal, so that they can be used and tested without it. */
 const ENGINES = ['drivers', 'storage', 'pipeline', 'process', 'catalog', 'failover', 'copy-back', 'config', 'notify', 'wal']
 
 export const RULES: readonly Rule[] = [
@@ -33,11 +33,11 @@ export const RULES: readonly Rule[] = [
   { from: 'src', may: ['src'] },
   { from: 'activities', may: ['activities', 'src'] },
   { from: 'workers', may: ['workers', 'activities', 'workflows', 'src'] },
-  // A script is a client too: results of workflows and activities have types.
+  // Scripts are Temporal clients, so they need the result types of workflows and activities.
   { from: 'scripts', may: ['scripts', 'src', 'workers'], types: ['workflows', 'activities'] },
 ]
 
-/** What is wrong with one import of a file, or undefined. */
+/** Returns a message if the import violates a rule, otherwise undefined. */
 export function violation(file: string, { specifier, typeOnly }: Import): string | undefined {
   const rule = RULES.filter(({ from }) => within(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
   if (!rule) return undefined
@@ -48,7 +48,7 @@ export function violation(file: string, { specifier, typeOnly }: Import): string
   return typeOnly ? undefined : `${rule.from} may import only types of ${target}: write "import type"`
 }
 
-/** The imported file from the root of the tree, or undefined where it is a package. */
+/** Returns the path of the imported file relative to the project root, or undefined for a package. */
 export function targetOf(file: string, specifier: string): string | undefined {
   return specifier.startsWith('.') ? posix.join(posix.dirname(file), specifier) : undefined
 }

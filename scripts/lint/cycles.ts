@@ -1,6 +1,6 @@
-/** Import cycles: files that cannot be understood, or loaded, one before the other. */
+/** Finds import cycles. */
 
-/** One cycle for each group of files that import each other, as the way round: `a → b → a`. */
+/** Returns at least one cycle for each group of mutually dependent files, as a closed path like `[a, b, a]`. */
 export function cyclesIn(graph: ReadonlyMap<string, readonly string[]>): string[][] {
   const done = new Set<string>()
   const cycles: string[][] = []

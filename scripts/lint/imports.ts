@@ -1,4 +1,4 @@
-/** The imports of a TypeScript source, each with what it means when Node strips the types. */
+/** Lists the imports of a TypeScript source, and whether each remains after Node strips the types. */
 import { type ModuleItem, parseSync } from '@swc/core'
 
 export interface Import {
@@ -9,7 +9,7 @@ export interface Import {
   typeOnly: boolean
 }
 
-/** Static and dynamic imports and re-exports, in the order of the source. */
+/** Returns the static imports and re-exports in source order, followed by the dynamic imports. */
 export function importsOf(source: string): Import[] {
   const module = parseSync(source, { syntax: 'typescript', target: 'esnext' })
   const found = [...module.body.flatMap(declared), ...dynamic(module)]
@@ -26,7 +26,7 @@ function declared(item: ModuleItem): Found[] {
   return []
 }
 
-/** `import('…')` wherever it stands; `import('…')` in a type is another kind of node. */
+/** Finds `import('…')` calls at any depth. An `import('…')` in a type is a different AST node and is ignored. */
 function dynamic(node: unknown): Found[] {
   if (Array.isArray(node)) return node.flatMap(dynamic)
   if (typeof node !== 'object' || node === null) return []

@@ -1,4 +1,4 @@
-/** Reads every source of the tree and says which imports go against the arrows. Exit code 1 where one does. */
+/** Checks all sources for forbidden imports and import cycles. Exits with 1 if it finds any. */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { targetOf, violation } from './arrows.ts'
@@ -7,7 +7,7 @@ import { importsOf } from './imports.ts'
 
 const FOLDERS = ['src', 'workflows', 'activities', 'workers', 'scripts', 'test']
 
-/** A line for each finding in the tree at `root`. */
+/** Returns one message per violation in the project at `root`. */
 export function lintArrows(root: string): string[] {
   const findings: string[] = []
   const graph = new Map<string, string[]>()

@@ -1,4 +1,4 @@
-/** The quickstart's holdfast.yaml: what an operator would write for such a pair. */
+/** Generates the quickstart's holdfast.yaml, a typical configuration for a database on two sites. */
 import { join } from 'node:path'
 import { stringify } from 'yaml'
 import type { SampleSource } from '../sources/sample.ts'
@@ -30,7 +30,7 @@ export interface ConfigParts {
   connectionFile: string
 }
 
-/** `adjust` changes the configuration before it is written. */
+/** Returns the configuration as YAML. `adjust` may modify it before it is serialized. */
 export function configText(parts: ConfigParts, adjust: (config: Configuration) => void = () => {}): string {
   const { dir, s3, dns, pair, temporal } = parts
   const file = (path: string) => `\${file:${path}}`

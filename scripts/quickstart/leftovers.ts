@@ -1,9 +1,9 @@
-/** What a run may leave on a machine: its folder, processes that belong to it, shared memory of its servers. */
+/** Finds resources that a quickstart run failed to clean up: its directory, its processes and the shared memory of its servers. */
 import { existsSync } from 'node:fs'
 import { readdir, readFile, readlink } from 'node:fs/promises'
 import { join } from 'node:path'
 
-/** Pids of every server that the supervisors of the run ever started; read before the folder goes. */
+/** Returns the PID of every postmaster that the run's supervisors started. Call it before the directory is removed. */
 export async function serversOf(dir: string): Promise<Set<string>> {
   const logs = await Promise.all(
     ['east', 'west'].map((site) => readFile(join(dir, 'pair', site, 'supervisor.log'), 'utf8').catch(() => '')),
@@ -11,12 +11,12 @@ export async function serversOf(dir: string): Promise<Set<string>> {
   return new Set([...logs.join('\n').matchAll(/started postmaster (\d+)/g)].map(([, pid]) => pid ?? ''))
 }
 
-/** Everything of the run that is still there. */
+/** Returns one description per remaining resource. */
 export async function leftovers(dir: string, servers: Set<string>): Promise<string[]> {
   return [...(existsSync(dir) ? [`folder ${dir}`] : []), ...(await processes(dir)), ...(await sharedMemory(servers))]
 }
 
-/** Processes that work in the folder or were started with it. */
+/** Finds processes whose working directory or command line refers to `dir`. */
 async function processes(dir: string): Promise<string[]> {
   const found: string[] = []
   for (const pid of (await readdir('/proc')).filter((name) => /^\d+$/.test(name) && Number(name) !== process.pid)) {
@@ -29,7 +29,7 @@ async function processes(dir: string): Promise<string[]> {
   return found
 }
 
-/** A segment whose maker is gone was forgotten by a server that died. */
+/** Finds System V shared memory segments that the given PIDs created. A server that is killed cannot remove its segment. */
 async function sharedMemory(servers: Set<string>): Promise<string[]> {
   const text = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
   const rows = text.split('\n').map((line) => line.trim().split(/\s+/))

@@ -1,4 +1,7 @@
-/** The load of step 7: many clients and one long committing procedure, all on other tables than the writer's. */
+/**
+ * Background load for the failover step: many pgbench clients and a long procedure that commits repeatedly. Neither uses the writer's
+ * table.
+ */
 import { join } from 'node:path'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
@@ -17,14 +20,17 @@ const PROCEDURE = `
     end loop;
   end $$`
 
-/** What the load writes to, on both sides: a schema that only the old side has is nothing that a failback can export. */
+/**
+ * Creates the table and procedure for the load, and waits until the standby has them. A failback cannot export objects that exist only on
+ * the old primary.
+ */
 export async function prepareLoad({ primary, standby }: Session): Promise<void> {
   await primary.query(PROCEDURE)
   const there = async () => (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
   await until(there, { timeoutMs: 60_000, what: 'the standby to have the procedure' })
 }
 
-/** Starts both; they end with the server that they talk to. */
+/** Starts pgbench and the procedure on the primary. Both exit when that server stops. */
 export async function startLoad(session: Session): Promise<{ stop(): Promise<void> }> {
   const { primary, stack } = session
   const target = ['-h', primary.config.address, '-p', String(primary.config.port), '-U', 'postgres']

@@ -1,4 +1,4 @@
-/** `npm run quickstart`: watch a real database survive a mistake and a crash. */
+/** `npm run quickstart`: demonstrates how a real database recovers from an operator mistake and from a crash. */
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
@@ -31,7 +31,7 @@ const STEPS: { name: string; act: (session: Session) => Promise<string> }[] = [
   { name: 'failback', act: failBack },
 ]
 
-// Explicitly: a client that is cut off in the middle of a retry would keep the process for a while, or end it with a throw.
+// Exit explicitly. A client that is disconnected during a retry would delay the exit or throw an uncaught error.
 process.exit(await main())
 
 async function main(): Promise<number> {
@@ -39,12 +39,12 @@ async function main(): Promise<number> {
     allowNegative: true,
     options: {
       all: { type: 'boolean', default: false },
-      // A person wants to open the page at the end; a script wants the end.
+      // Interactive users want to open the page at the end, whereas scripts need the process to exit.
       keep: { type: 'boolean', default: process.stdin.isTTY === true && process.stdout.isTTY === true },
       until: { type: 'string', default: '99' },
       scale: { type: 'string', default: '20' },
       json: { type: 'string' },
-      // Another one than the machine's own, which the toolbox has by then.
+      // A PostgreSQL version other than the system's. The toolbox must have installed it already.
       postgres: { type: 'string' },
       'in-place': { type: 'boolean', default: false },
       help: { type: 'boolean', default: false },
@@ -110,7 +110,7 @@ async function main(): Promise<number> {
     if (report.steps.every((step) => step.ok)) report.steps.push({ name: 'run', ok: false, seconds: 0, detail: messageOf(error) })
   }
   say('stopping')
-  // A part that was being started when the stop came is awaited first: nothing may come up behind the cleanup.
+  // Wait for a start that is still in progress, so that no server comes up after the cleanup.
   await Promise.allSettled([starting])
   const servers = await serversOf(dir)
   await cleanup.end()
@@ -132,7 +132,7 @@ interface Run {
   dir: string
   last: number
   scale: number
-  /** Every installable kind of source, beside the pair. */
+  /** Also runs a sample of every other source type that can be installed. */
   all: boolean
   /** Ends with a restore in place. */
   inPlace: boolean

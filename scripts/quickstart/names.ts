@@ -1,4 +1,4 @@
-/** Names of the quickstart's world. */
+/** DNS, stanza and database names that the quickstart uses. */
 export const ZONE = 'quickstart.test'
 export const RECORD = `db.${ZONE}`
 export const STANZA = 'shop'

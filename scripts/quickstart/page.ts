@@ -1,11 +1,11 @@
-/** The page with the state of all sources, for whoever watches the quickstart. */
+/** Serves the status page during the quickstart. */
 import { join } from 'node:path'
 import { createToken } from '../../src/access/tokens.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { startServer } from '../toolbox/server.ts'
 import { holdfastCommand, type Stack } from './stack.ts'
 
-/** Starts `holdfast serve`; gives its address once it answers. */
+/** Starts `holdfast serve`, and returns its URL once it responds. */
 export async function startPage({ dir, configFile, onStop }: Pick<Stack, 'dir' | 'configFile' | 'onStop'>): Promise<string> {
   const port = await freePort()
   const url = `http://127.0.0.1:${port}`
@@ -20,6 +20,6 @@ export async function startPage({ dir, configFile, onStop }: Pick<Stack, 'dir' |
   return url
 }
 
-/** For whoever looks around at the end: a token that may do everything there. */
+/** Creates an admin token, so that the user can try out the page at the end of the run. */
 export const signInToken = ({ config }: Pick<Stack, 'config'>): Promise<string> =>
   createToken(config.access.tokensFile, { name: 'quickstart', role: 'admin' })

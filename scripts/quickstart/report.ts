@@ -1,4 +1,4 @@
-/** The report of a run: what `--json FILE` writes, and what decides about the exit code. */
+/** The report of a quickstart run. It determines the exit code, and `--json FILE` writes it to a file. */
 
 import type { SourceRow } from '../sources/story.ts'
 
@@ -24,13 +24,13 @@ export interface Report {
     fenceProven: boolean
   }
   failback?: { method: string; seconds: number; acknowledged: number; lost: number }
-  /** With --all: every other kind of source. */
+  /** Results of the sources that were restored in place, with `--all` or `--in-place`. */
   sources?: SourceRow[]
 }
 
 export const emptyReport = (): Report => ({ ok: false, steps: [], backups: [], proofs: [] })
 
-/** What must be true of a whole run, each as a sentence; empty when all is well. */
+/** Returns one message for each expectation that the run did not meet. An empty list means success. */
 export function shortcomings({ steps, pitr, failover, failback, backups, proofs, sources = [] }: Report): string[] {
   const wrong: string[] = []
   const must = (ok: boolean, sentence: string) => void (ok || wrong.push(sentence))

@@ -1,4 +1,4 @@
-/** What the steps share: the stack, the writer, the report that grows. */
+/** State and helpers that the quickstart steps share: the stack, the writer and the report. */
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -20,12 +20,15 @@ export interface Session {
   scale: number
   writerLog: string
   writer?: Daemon
-  /** The site that takes writes now. */
+  /** The site that currently accepts writes. */
   primary: PairSite
   standby: PairSite
 }
 
-/** Starts clients that write rows with ids from `first` on, some 1000 a second, and log what they were told. */
+/**
+ * Starts the writer process. By default it inserts about 1,000 rows per second, with IDs from `first` on, and logs the outcome of each
+ * write.
+ */
 export async function startWriter(session: Session, { first = 1, pauseMs = 3 } = {}): Promise<void> {
   const { stack } = session
   const options = {
@@ -46,7 +49,7 @@ export async function startWriter(session: Session, { first = 1, pauseMs = 3 } =
   stack.onStop(() => writer.stop())
 }
 
-/** Runs a workflow as an operator would and gives its result; its failure is the step's. */
+/** Runs a workflow and returns its result. Throws if the workflow fails. */
 export async function runWorkflow<T extends WorkflowType>(
   session: Session,
   type: T,
@@ -56,7 +59,7 @@ export async function runWorkflow<T extends WorkflowType>(
   return (await session.stack.client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: id, args: [input] })) as WorkflowResult<T>
 }
 
-/** The result of a run that must not wait for anybody: one that parks is a failure that says why. */
+/** Waits for the result of a workflow. Throws with the reason if the workflow pauses for an operator. */
 export async function resultOf<T>(handle: WorkflowHandle): Promise<T> {
   const result = handle.result() as Promise<T>
   let ended = false
@@ -77,7 +80,7 @@ export async function resultOf<T>(handle: WorkflowHandle): Promise<T> {
   }
 }
 
-/** Every id of the writer's table, from the site given. */
+/** Returns all IDs in the writer's table on the given site. */
 export async function presentIds(site: PairSite): Promise<Set<number>> {
   const rows = await site.query('select array_agg(id)::text as ids from writes')
   const text = String(rows[0]?.['ids'] ?? '{}')

@@ -1,4 +1,4 @@
-/** Everything the quickstart stands on, started in order and stopped in reverse, whatever happened in between. */
+/** Starts the servers of the quickstart in order, and stops them in reverse order even after a failure. */
 import { chmod, mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -32,17 +32,20 @@ export interface Stack {
   dns: DnsServer
   pair: Pair
   samples: Record<string, SampleSource>
-  /** Stops what was started here, last first. May be called at any moment, and twice. */
+  /** Stops everything in reverse start order. Idempotent, and safe to call at any time. */
   stop(): Promise<void>
-  /** The worker is to run to the end: whoever waits for a run waits for this too. */
+  /** Resolves with the worker's exit code. Race it with workflow results, which would never arrive without a worker. */
   workerEnded: Promise<number | null>
-  /** Started later by a step; stopped before everything else. */
+  /** Registers the cleanup for something that a step started. It runs before the stack's own servers stop. */
   onStop(what: () => Promise<void>): void
 }
 
 export type Say = (line: string) => void
 
-/** One end for all: parts that are still starting are awaited and then stopped too. */
+/**
+ * Creates a stack of cleanup actions. `end` runs them once in reverse order, including actions that are added while it runs. Failures are
+ * logged to stderr.
+ */
 export function createCleanup() {
   const todo: (() => Promise<void>)[] = []
   let ending: Promise<void> | undefined
@@ -62,11 +65,11 @@ export function createCleanup() {
 export type Cleanup = ReturnType<typeof createCleanup>
 
 export interface StackOptions {
-  /** Of PostgreSQL; the machine's own by default. */
+  /** PostgreSQL version. Defaults to the system's. */
   version?: PostgresVersion | undefined
-  /** Made up by default; goes with the cleanup. */
+  /** Defaults to a temporary directory. The cleanup removes it in either case. */
   dir?: string
-  /** Sources beside the pair: one of every kind that can be installed. */
+  /** Sample sources to start in addition to the PostgreSQL sites. */
   samples?: readonly (readonly [name: string, open: () => Promise<OpenSample>])[]
   /** True by default. Without a worker, `workerEnded` never settles. */
   hasWorker?: boolean
@@ -77,7 +80,7 @@ export interface StackOptions {
 export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal, options: StackOptions = {}): Promise<Stack> {
   const dir = options.dir ?? (await reachableFolder('holdfast-quickstart-'))
   cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
-  // Temporary folders of every part lie inside: what is left at the end is seen in one place.
+  // Keep all temporary directories inside `dir`, so that leftovers can be found in one place.
   process.env['TMPDIR'] = join(dir, 'tmp')
   await mkdir(process.env['TMPDIR'])
   await chmod(process.env['TMPDIR'], 0o1777)
@@ -93,7 +96,6 @@ export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal
   }
   const s3 = await begin('the S3 server', () => startS3({ dir: join(dir, 's3') }))
   await s3.createBucket('backups')
-  // The database programs run as another user, who must be able to read the authority.
   const dns = await begin('the name server', () =>
     startDns({ zone: ZONE, records: [{ name: 'db', type: 'A', ttl: 1, value: '127.0.0.2' }] }),
   )
@@ -155,7 +157,7 @@ export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal
   return { ...parts, stop: cleanup.end, onStop: cleanup.add, workerEnded: worker?.exited ?? new Promise(() => {}) }
 }
 
-/** pgBackRest compares the certificate with names only, never with an address. */
+/** Replaces the IP address with `localhost`, because pgBackRest matches a certificate only against host names. */
 const byName = (endpoint: string) => endpoint.replace('127.0.0.1', 'localhost')
 
 type ConfigParts = Pick<Stack, 's3' | 'dns' | 'pair' | 'temporal' | 'samples'>
@@ -199,7 +201,7 @@ export function startWorkerProcess(
   return startDaemon({ ...worker, program, args }, { logFile: join(dir, 'worker.log') })
 }
 
-/** A command of Holdfast, from this tree. */
+/** Returns a `holdfast` command that runs from this checkout. */
 export function holdfastCommand(args: string[], env: Record<string, string> = {}): Command {
   const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
   return { program: process.execPath, args: [entry, ...args], env }

@@ -1,4 +1,4 @@
-/** Steps 2 to 6: a database with a writer, schedules, two backups, two proofs, a mistake and its repair. */
+/** Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator mistake. */
 import { copyBackCommand } from '../../src/core/commands.ts'
 import { run } from '../../src/process/run.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
@@ -17,7 +17,7 @@ export async function load(session: Session): Promise<string> {
   return `${String(rows[0]?.['size'])}, the writer has ${count} acknowledged writes`
 }
 
-/** The tables of pgbench, the writer's and one that a mistake will drop. */
+/** Creates the pgbench tables, the writer's table and `price_list`, which a later step drops by mistake. */
 export async function fillDatabase(session: Session): Promise<void> {
   const { primary, scale } = session
   const { address, port } = primary.config
@@ -36,7 +36,7 @@ export async function apply(session: Session): Promise<string> {
   const { stack } = session
   await registerSearchAttributes(stack.client)
   const changes = await reconcileSchedules(stack.client, stack.config, { dryRun: false })
-  // What the hourly schedule does, once by hand: the canary that a failover reads later.
+  // Run the scheduled WAL switch once now. It writes the canary that the failover reads later.
   const { segment } = await runWorkflow(session, 'walSwitch', { source: 'shop' })
   return `${changes.create.length} schedules created; ${segment} archived`
 }
@@ -64,7 +64,7 @@ export async function prove(session: Session): Promise<string> {
   return proved.join('; ')
 }
 
-/** A committed DELETE and DROP, then the database as it was just before, beside the live one. */
+/** Commits a DELETE and a DROP, recovers a new instance to the moment before them, and copies the two tables back. */
 export async function mistake(session: Session): Promise<string> {
   const { primary } = session
   const countRows = async () =>

@@ -1,4 +1,6 @@
-/** Step 8: the old site's data is back; what only it has is counted and exported, then it becomes the primary again. */
+/**
+ * Quickstart step 8: the old primary gets its WAL back, its unreplicated writes are counted and exported, and it becomes the primary again.
+ */
 import { rename } from 'node:fs/promises'
 import type { FailbackReport } from '../../src/contract/failover.ts'
 import { awaitStreaming } from '../toolbox/pair.ts'

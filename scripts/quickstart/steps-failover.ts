@@ -1,4 +1,4 @@
-/** Step 7: a crash with something to lose, and a failover that another person approves. */
+/** Quickstart step 7: the primary crashes with unreplicated writes, and a second person approves the failover. */
 import { readFile, rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { WorkflowHandle } from '@temporalio/client'
@@ -10,7 +10,7 @@ import { prepareLoad, startLoad } from './load.ts'
 import { presentIds, resultOf, type Session } from './session.ts'
 import { awaitWrites, missing, readLog } from './writer-log.ts'
 
-/** Where the old site's log is put out of reach, as after a lost disk. */
+/** Returns the site's WAL directory, and the path to which it is moved to simulate a lost disk. */
 export const awayFrom = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), away: join(site.dir, 'pg_wal.away') })
 
 export async function crashAndFailOver(session: Session): Promise<string> {
@@ -65,19 +65,20 @@ export async function crashAndFailOver(session: Session): Promise<string> {
   return `RTO ${result.rtoSeconds.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
 }
 
-/** Kills the server with its log out of reach; gives the moment. */
+/** Moves the WAL directory away and kills the server. Returns the time of the crash in milliseconds since the epoch. */
 export async function crash(site: PairSite): Promise<number> {
   const { walDir, away } = awayFrom(site)
   await rename(walDir, away)
   return killServer(site)
 }
 
+/** Kills the postmaster with SIGKILL. Returns the time in milliseconds since the epoch. */
 export async function killServer({ config }: PairSite): Promise<number> {
   process.kill(Number((await readFile(join(config.dataDir, 'postmaster.pid'), 'utf8')).split('\n')[0]), 'SIGKILL')
   return Date.now()
 }
 
-/** Waits until the run shows its plan, then approves just that plan. */
+/** Waits until the workflow asks for approval and `ready` has resolved, then approves the plan by its hash. */
 export async function approveAs(
   handle: WorkflowHandle,
   actor: string,

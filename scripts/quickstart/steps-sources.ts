@@ -1,4 +1,7 @@
-/** Sources that are backed up, proved, lost and brought back in place: with --all every other kind, with --in-place the database. */
+/**
+ * Quickstart steps that back up, verify, destroy and restore a source in place: the sample sources with `--all`, the database with
+ * `--in-place`.
+ */
 import { type SourceRow, tellStory } from '../sources/story.ts'
 import { runWorkflow, type Session } from './session.ts'
 
@@ -19,7 +22,7 @@ export async function everySource(session: Session): Promise<string> {
     .join(', ')
 }
 
-/** One table stands for the database: the writer goes on with the others. */
+/** Restores the database in place. Only one table is compared, because the writer keeps changing its own table. */
 export async function restoreInPlace(session: Session): Promise<string> {
   const { primary } = session
   const prices = {

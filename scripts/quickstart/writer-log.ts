@@ -1,4 +1,4 @@
-/** Reads what the writer was told, and compares it with what a database has. */
+/** Reads the writer's log of write outcomes, and compares it with the rows in a database. */
 import { readFile } from 'node:fs/promises'
 import { until } from '../../src/process/wait.ts'
 
@@ -8,7 +8,7 @@ export interface Told {
   failed: number
 }
 
-/** Everything between two moments, in milliseconds since the epoch. */
+/** Returns the outcomes logged between `from` and `to`, inclusive, in milliseconds since the epoch. */
 export async function readLog(file: string, from = 0, to = Number.MAX_SAFE_INTEGER): Promise<Told> {
   const told: Told = { acknowledged: new Set(), unknown: new Set(), failed: 0 }
   const text = await readFile(file, 'utf8').catch(() => '')
@@ -22,7 +22,7 @@ export async function readLog(file: string, from = 0, to = Number.MAX_SAFE_INTEG
   return told
 }
 
-/** Resolves once that many writes were acknowledged since the moment. */
+/** Waits until `count` writes have been acknowledged since `since` (milliseconds since the epoch). Returns the actual number. */
 export async function awaitWrites(file: string, since: number, count: number, timeoutMs = 120_000): Promise<number> {
   return until(
     async () => {
@@ -33,7 +33,7 @@ export async function awaitWrites(file: string, since: number, count: number, ti
   )
 }
 
-/** The acknowledged ids that the table lacks. */
+/** Returns the acknowledged IDs that are missing from the table. */
 export function missing(acknowledged: Set<number>, present: Set<number>): number[] {
   return [...acknowledged].filter((id) => !present.has(id))
 }

@@ -1,8 +1,9 @@
 /**
- * A client like any other: resolves the name itself, writes, and keeps a log of what it was told. One line for each
- * write: `a` acknowledged, `f` surely not written, `u` unknown (the answer never came). It never retries an id.
+ * Simulates an application that resolves the database's DNS name, inserts rows and logs the outcome of each write.
  *
- *   node writer.ts '{"dns":"127.0.0.1:5353","name":"db.example.com","port":5432,"log":"/…/writer.log","clients":4,"pauseMs":10}'
+ * Each log line starts with `a` (acknowledged), `f` (definitely failed) or `u` (outcome unknown). An ID is never retried.
+ *
+ * Usage: `node writer.ts '<WriterOptions as JSON>'`
  */
 import { createWriteStream } from 'node:fs'
 import { setTimeout as pause } from 'node:timers/promises'
@@ -16,7 +17,7 @@ interface Options {
   dbname: string
   log: string
   clients: number
-  /** Between two writes of a client; 0 writes as fast as the server answers, which takes all that the machine has. */
+  /** Pause between two writes of a client. With 0 it writes as fast as the server responds, which saturates the machine. */
   pauseMs: number
   first: number
 }
@@ -49,7 +50,9 @@ async function open(): Promise<pg.Client> {
   return client
 }
 
-/** A refusal by the server is certain; silence is not. A read-only server surely wrote nothing. */
+/**
+ * Returns true if the server rejected the write, for example because it is read-only. After any other error the write may have committed.
+ */
 function isCertain(error: unknown): boolean {
   const code = (error as { code?: string }).code ?? ''
   return /^(25006|42|23|0A|57P03)/.test(code)

@@ -1,4 +1,4 @@
-/** `npm run rounds`: a pair under load, with backups running, fails over and back again and again, and keeps its promises each time. */
+/** `npm run rounds`: fails over and back repeatedly, under load and with backups running, and checks the guarantees after each round. */
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
@@ -18,7 +18,7 @@ const USAGE = 'npm run rounds [-- --rounds 20] [--seed N] [--scale 5] [--pause M
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(5)} s  ${line}\n`)
 
-// Explicitly: a client that is cut off in the middle of a retry would keep the process for a while.
+// Exit explicitly. A client that is disconnected during a retry would delay the exit.
 process.exit(await main())
 
 async function main(): Promise<number> {
@@ -27,7 +27,7 @@ async function main(): Promise<number> {
       rounds: { type: 'string', default: '20' },
       seed: { type: 'string', default: String(started % 1e6) },
       scale: { type: 'string', default: '5' },
-      // Between two writes of a client.
+      // Milliseconds between two writes of a client.
       pause: { type: 'string', default: '0' },
       json: { type: 'string' },
       help: { type: 'boolean', default: false },
@@ -75,7 +75,7 @@ interface Play {
   pauseMs: number
   cleanup: ReturnType<typeof createCleanup>
   signal: AbortSignal
-  /** Grows by one with each round that ended well. */
+  /** Receives the report of each successful round. */
   reports: RoundReport[]
 }
 

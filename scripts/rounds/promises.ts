@@ -1,4 +1,4 @@
-/** What has to be true of a pair after each round, whatever it went through. */
+/** The guarantees that a failover group must meet after every round. */
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { awaitStreaming, type PairSite } from '../toolbox/pair.ts'
 import { presentIds, runWorkflow, type Session } from '../quickstart/session.ts'
@@ -6,21 +6,21 @@ import { missing, readLog } from '../quickstart/writer-log.ts'
 import type { RoundReport } from './round.ts'
 import { awaitArchived } from './traffic.ts'
 
-/** Writes of this round that a client was told are safe, and that the primary does not have. */
+/** Returns the IDs of this round's acknowledged writes that are missing on the primary. */
 export async function lostWrites({ writerLog, primary }: Session): Promise<number[]> {
-  // The log first: a write that comes after it may be in the table already, never the other way round.
+  // Read the log first. Every write in the log is already committed, so a concurrent write cannot be reported as lost.
   const { acknowledged } = await readLog(writerLog)
   return missing(acknowledged, await presentIds(primary))
 }
 
 interface Losses {
-  /** Found missing after the failover. */
+  /** IDs that were missing after the failover. */
   lostBefore: number[]
-  /** What the failback says that only the old side had. */
+  /** The writes that, according to the failback, existed only on the old primary. */
   exported: LostWrites
 }
 
-/** Throws, naming the promise, at the first one that is broken. */
+/** Checks the guarantees, and throws at the first violation. */
 export async function promisesAfter(
   session: Session,
   { lostBefore, exported }: Losses,
@@ -45,7 +45,7 @@ async function onlyOneAcceptsWrites(primary: PairSite, standby: PairSite): Promi
   if (!(await isStandby(standby))) throw new Error(`${standby.name} accepts writes too`)
 }
 
-/** A slot that nobody reads keeps every segment from its position on, until the disk is full. */
+/** An inactive replication slot retains all WAL from its position on, until the disk is full. */
 async function noSlotKeepsLog(site: PairSite): Promise<void> {
   const slots = await site.query('select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null')
   if (slots.length > 0) throw new Error(`slots on ${site.name} keep log for nobody: ${JSON.stringify(slots)}`)

@@ -1,4 +1,4 @@
-/** Numbers that look random and are the same for the same seed (mulberry32), so that a round that failed can be played again. */
+/** Seeded pseudo-random integers from 0 to `below - 1` (mulberry32), so that a failed round can be reproduced. */
 export type Random = (below: number) => number
 
 export function randomOf(seed: number): Random {

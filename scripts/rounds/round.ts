@@ -1,4 +1,4 @@
-/** One round: the pair goes over to the other site under load, lives there for a while, and comes home. */
+/** One round: fail over under load, run on the other site for a while, and fail back. */
 import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
@@ -13,11 +13,13 @@ import { awaitArchived, ordinaryTraffic } from './traffic.ts'
 
 export interface RoundReport {
   round: number
-  /** What happened to the primary. */
+  /** How the primary was taken down. */
   way: 'planned' | 'killed' | 'killed, its log out of reach'
   rtoSeconds: number
   acknowledged: number
-  /** Acknowledged writes that the new primary did not have, and how many rows the failback found and exported. */
+  /**
+   * Number of acknowledged writes that were missing on the new primary. `reportedLost` is the number of rows that the failback exported.
+   */
   lost: number
   reportedLost: number
   failbackBy: string
@@ -25,17 +27,17 @@ export interface RoundReport {
   backup: string
 }
 
-/** Ids of a round's writes begin here, so that each round has a log of its own. */
+/** The write IDs of round N start at N times this value, so that rounds do not overlap. */
 const IDS = 1e9
 
 export interface Played {
   round: number
   random: Random
-  /** Between two writes of a client. */
+  /** Pause between two writes of a client. */
   pauseMs: number
 }
 
-/** Plays it; throws at the first promise that is broken. */
+/** Runs one round. Throws at the first violated guarantee. */
 export async function playRound(session: Session, { round, random, pauseMs }: Played): Promise<RoundReport> {
   const { stack, primary: home, standby: other } = session
   await home.query('truncate writes')

@@ -1,18 +1,21 @@
-/** Four backups of the primary's database that are still running when it fails. */
+/** Four throttled backups of the primary's database that are still running when it fails. */
 import { until } from '../../src/process/wait.ts'
 import type { Configuration } from '../quickstart/config-text.ts'
 import type { Session } from '../quickstart/session.ts'
 
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
-/** More tables with objects of their own than a worker takes from pg_dump ahead of their upload, and nothing that compresses. */
+/**
+ * Creates incompressible tables. Each is stored as a separate object, and they outnumber the objects that a worker buffers ahead of the
+ * upload, so `pg_dump` keeps running.
+ */
 const BALLAST = Array.from(
   { length: 12 },
   (_, table) => `create table ballast_${table} as
     select n, (select string_agg(sha512((n * 1000 + m)::text::bytea), '') from generate_series(1, 1000) m) as noise from generate_series(1, 66) n`,
 ).join('; ')
 
-/** Adds the sources, as dumps on the host of the primary, and a repository that takes little at a time. */
+/** Adds four logical sources that are dumped on the primary's host, and a repository with limited bandwidth. */
 export function addSlowSources({ repositories, sources }: Configuration): void {
   repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploads: 1, bandwidth: { limit: '1MB' } }
   const { group: _, schedules: __, ...source } = sources['shop-logical'] as Record<string, unknown>
@@ -21,7 +24,9 @@ export function addSlowSources({ repositories, sources }: Configuration): void {
 
 export const addBallast = ({ primary }: Session): Promise<unknown> => primary.query(BALLAST)
 
-/** Starts them; resolves once each reads from the primary. `end` cancels what still runs and waits until it has cleaned up. */
+/**
+ * Starts the backups, and resolves once all of them read from the primary. `end` cancels any that still run and waits for their cleanup.
+ */
 export async function startSlowBackups({ stack, primary }: Session, round: number): Promise<{ end(): Promise<void> }> {
   const handles = await Promise.all(
     NAMES.map((source) =>

@@ -1,9 +1,9 @@
-/** What a primary writes in about half an hour of ordinary life: a run of short tests never gets past the segment that it began in. */
+/** Generates about half an hour's worth of WAL traffic. Without it, a short test would never leave its first WAL segment. */
 import { until } from '../../src/process/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
 import type { Random } from './random.ts'
 
-/** Fills and archives some segments, with checkpoints in between, so that old segments are recycled. */
+/** Switches through 6 to 10 WAL segments with checkpoints in between, so that old segments are recycled. */
 export async function ordinaryTraffic(primary: PairSite, random: Random): Promise<void> {
   const segments = 6 + random(5)
   for (let segment = 0; segment < segments; segment++) {
@@ -15,7 +15,10 @@ export async function ordinaryTraffic(primary: PairSite, random: Random): Promis
   await primary.query('checkpoint')
 }
 
-/** Resolves once the archive has the segment that is written now. Throws, with what the archiver says, where it does not come. */
+/**
+ * Switches the current WAL segment, waits until it is archived and returns its name. Throws with the archiver's statistics after two
+ * minutes.
+ */
 export async function awaitArchived(primary: PairSite): Promise<string> {
   const [row] = await primary.query(
     "select pg_walfile_name(pg_current_wal_lsn()) as segment, pg_logical_emit_message(true, 'archive', 'me')",

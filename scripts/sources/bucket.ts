@@ -1,4 +1,4 @@
-/** A bucket of a shop: photos with metadata and tags, and a larger one, on an S3 server of its own that keeps versions. */
+/** Sample source: a versioned bucket on its own S3 server, with photos that have metadata and tags, and one large object. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import {
@@ -66,7 +66,10 @@ export async function keysOf(client: S3Client, Bucket = SHOP_BUCKET): Promise<st
   return keys
 }
 
-/** Every object with its bytes and what is kept beside them; of a place below a prefix, as if it stood there alone. */
+/**
+ * Returns one line per object with its key, size, digest, content type, metadata and tags. If `prefix` is set, lists only the keys under it
+ * and strips it.
+ */
 export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, below = ''): Promise<string> {
   const lines: string[] = []
   for (const Key of await keysOf(client, Bucket)) {
@@ -93,7 +96,7 @@ export async function fillBucket(client: S3Client, { photos = 40, largeBytes = 3
     })
   await put(client, 'photos/large.bin', { body: Buffer.alloc(largeBytes, 'large object '), type: 'application/octet-stream' })
   await put(client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
-  // Its newest version is a delete marker, which is no object.
+  // Leaves a delete marker as the newest version, which must not count as an object.
   await put(client, 'gone.txt', { body: 'gone' })
   await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'gone.txt' }))
 }

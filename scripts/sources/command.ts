@@ -1,4 +1,4 @@
-/** A store of one's own that knows how to back itself up: see ledger.ts. */
+/** Sample source for the `command` driver: a custom store with its own backup commands (see ledger.ts). */
 import { mkdir, readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -8,10 +8,10 @@ import type { OpenSample } from './sample.ts'
 const LEDGER = fileURLToPath(new URL('./ledger.ts', import.meta.url))
 export const TOKEN = 'ledger-token-3141592653'
 
-/** A program of the ledger in the folder. */
+/** Returns the command line that runs `verb` on the ledger in `root`. */
 export const ledger = (verb: string, root: string): string[] => [process.execPath, LEDGER, verb, root]
 
-/** What stands in holdfast.yaml for it. */
+/** Returns the `commands` section of the source in holdfast.yaml. */
 export const ledgerCommands = (root: string): Record<string, string[]> =>
   Object.fromEntries(
     ['check', 'capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy'].map((verb) => [verb, ledger(verb, root)]),
@@ -38,7 +38,7 @@ export const openCommand: OpenSample = async (dir) => {
     env: { LEDGER_WORD: TOKEN },
     contents: () => ledgerContents(root),
     change: () => askLedger('add', root),
-    // What a program makes that finds its store empty.
+    // Recreate the empty directory, as an application would after losing its store.
     async destroy() {
       await askLedger('lose', root)
       await mkdir(join(root, 'entries'))

@@ -1,4 +1,4 @@
-/** The tables of an event store as its users have them: log, outbox, watermarks, and four lenses that projectors fill. */
+/** The schema and data of a sample event store: an event log, an outbox, watermarks, and four projections (lenses). */
 import type { Cluster } from '../toolbox/postgres.ts'
 
 export const WORLDS = ['11111111-1111-4111-8111-111111111111', '22222222-2222-4222-8222-222222222222'] as const
@@ -27,7 +27,7 @@ const SCHEMA = `
   create schema lens_emo;
   create table lens_emo.emo (emo_id bigint primary key, version int not null, content text);`
 
-/** Appends so many events of both worlds, each with its row of the outbox, and has every lens project them. */
+/** Appends `events` events, alternating between the two worlds, each with an outbox row. Then updates all projections. */
 export async function appendEvents(cluster: Cluster, database: string, events: number): Promise<void> {
   await cluster.query(
     `with numbered as (select coalesce((select max(global_seq) from event_core.event_log), 0) + i as n from generate_series(1, ${events}) i),
@@ -41,7 +41,7 @@ export async function appendEvents(cluster: Cluster, database: string, events: n
   await project(cluster, database)
 }
 
-/** What the projectors of the sample do: from their watermark to the end of the log. */
+/** Runs the projectors from their watermarks to the end of the event log. */
 export async function project(cluster: Cluster, database: string, projectors = ['rel', 'sem', 'graph', 'emo']): Promise<void> {
   const each: Record<string, string> = {
     rel: `insert into lens_rel.note select world_id, global_seq, envelope ->> 'title' from fresh on conflict do nothing;
@@ -82,7 +82,7 @@ const TABLES = {
   'lens_emo.emo': 'emo_id',
 }
 
-/** Each table with the number of its rows and a digest of them. */
+/** Returns the row count and a digest of the rows for each table. */
 export async function eventStoreContents(cluster: Cluster, database: string): Promise<Record<string, string>> {
   const found: Record<string, string> = {}
   for (const [table, order] of Object.entries(TABLES)) {

@@ -1,4 +1,4 @@
-/** An event store on a PostgreSQL server of its own: events of two worlds, and the four lenses that project them. */
+/** Sample source: an event store on its own PostgreSQL server, with events of two worlds and four projections. */
 import { createCluster, OS_USER, POSTGRES_BIN } from '../toolbox/postgres.ts'
 import { appendEvents, eventStoreContents, fillEventStore } from './event-store.ts'
 import type { OpenSample } from './sample.ts'
@@ -27,7 +27,7 @@ export const openEvents: OpenSample = async (dir) => {
       await appendEvents(cluster, DATABASE, 20)
       await cluster.query(`update lens_rel.note set title = title || '!' where note_id % 7 = 0`, DATABASE)
     },
-    // As somebody does who meant to load the log again: it takes the outbox with it.
+    // Simulates an operator who truncates the event log to reload it. The cascade also empties the outbox.
     async destroy() {
       await cluster.query('truncate event_core.event_log cascade; truncate lens_sem.embedding; delete from lens_emo.emo', DATABASE)
     },

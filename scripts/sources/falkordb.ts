@@ -1,4 +1,4 @@
-/** A FalkorDB with a graph of people and what they know, read over the network. */
+/** Sample source: a FalkorDB server with a graph of causally linked events, backed up over the network. */
 import { falkorDBModule } from '../toolbox/falkordb-install.ts'
 import { startFalkorDB } from '../toolbox/falkordb.ts'
 import { findProgram } from '../toolbox/find.ts'
@@ -24,7 +24,7 @@ const ASKED = [
   'CALL db.indexes() YIELD label, properties RETURN label, properties',
 ]
 
-/** Nothing where the graph is gone. */
+/** Returns the nodes, edges and indexes as text, or an empty string if the graph is missing. */
 async function contents(server: RedisServer): Promise<string> {
   const graphs = await withRedis(server, (client) => client.call('GRAPH.LIST'))
   if (!(graphs as string[]).includes(GRAPH)) return ''

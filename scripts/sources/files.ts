@@ -1,4 +1,4 @@
-/** A folder of configuration, as a deployment leaves it: compose files, schemas, a link to the current version. */
+/** Sample source: the configuration directory of a deployment, with a compose file, schemas and a symlink to the current schema. */
 import { createHash } from 'node:crypto'
 import { chmod, lstat, mkdir, readdir, readFile, readlink, rm, symlink, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -45,13 +45,13 @@ export const openFiles: OpenSample = async (dir) => {
     async destroy() {
       for (const name of await readdir(root)) await rm(join(root, name), { recursive: true })
     },
-    // What a restore replaced is kept on purpose; what it needed meanwhile is not.
+    // A restore deliberately keeps the replaced directory. Only its staging directory counts as a leftover.
     leftovers: async () => (await readdir(dir)).filter((name) => name.startsWith('config_restore_')),
     close: async () => {},
   }
 }
 
-/** Each path with its mode and what it holds. */
+/** Returns one line per path: the mode of a directory, the target of a symlink, or the mode, mtime and digest of a file. */
 async function describe(root: string, folder = '.'): Promise<string> {
   const lines: string[] = []
   for (const name of (await readdir(join(root, folder))).sort()) {

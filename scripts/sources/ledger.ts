@@ -1,6 +1,7 @@
 /**
- * A small store as a team may have built itself: entries in files, each with the digest of the one before. It backs itself
- * up: `ledger <verb> <folder>`, with its token in LEDGER_WORD. Talks to Holdfast by the environment of driver `command`.
+ * A small custom store for the `command` driver sample. Each entry is a file that contains the digest of the previous entry.
+ *
+ * Usage: `ledger <verb> <folder>`, with the token in `LEDGER_WORD`. The driver passes its parameters in environment variables.
  */
 import { createHash, randomUUID } from 'node:crypto'
 import { existsSync, mkdirSync, readdirSync, readFileSync, renameSync, rmSync, writeFileSync } from 'node:fs'
@@ -59,7 +60,7 @@ const VERBS: Readonly<Record<string, () => void>> = {
     const texts = entriesOf(live)
     process.stdout.write(`${[...texts, JSON.stringify({ end: texts.length })].join('\n')}\n`)
   },
-  // Taken whole or not at all, and once more the same.
+  // Idempotent. Incomplete input is rejected before any entry is replaced.
   restore() {
     if (target !== 'scratch') requireToken()
     const lines = readFileSync(0, 'utf8').trimEnd().split('\n')
@@ -82,7 +83,7 @@ const VERBS: Readonly<Record<string, () => void>> = {
     process.stdout.write(`entries ${all.length}\nbalance in cents ${all.reduce((sum, { amount }) => sum + amount, 0)}\n`)
   },
   fingerprint: () => void process.stdout.write(`ledger ${readFileSync(join(root, 'id'), 'utf8')}\n`),
-  // For what a restore would leave beside its folder; this one leaves nothing.
+  // Removes the staging directory of a restore. A successful restore leaves none.
   destroy: () => rmSync(`${place}.new`, { recursive: true, force: true }),
   lose: () => rmSync(live, { recursive: true, force: true }),
 }

@@ -1,4 +1,7 @@
-/** A NATS server with streams of every kind: plain, mirrored, sourced, in memory, a work queue, key-value and object buckets, consumers on their way. */
+/**
+ * Sample source: a NATS server with plain, mirrored, sourced, in-memory and work queue streams, key-value and object buckets, and consumers
+ * with partial progress.
+ */
 import { createHash } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -111,7 +114,7 @@ async function publish(js: JetStreamClient, subject: string, number: number): Pr
   await js.publish(subject, noise(100 + (number % 50), number), { headers: own, msgID: `${subject} ${number}` })
 }
 
-/** The same bytes for the same size and seed. */
+/** Returns pseudo-random bytes that depend only on the size and the seed. */
 function noise(size: number, seed = size): Buffer {
   const blocks = Array.from({ length: Math.ceil(size / 64) }, (_, index) => createHash('sha512').update(`${seed} ${index}`).digest())
   return Buffer.concat(blocks).subarray(0, size)
@@ -119,7 +122,7 @@ function noise(size: number, seed = size): Buffer {
 
 const webStream = (bytes: Buffer) => Readable.toWeb(Readable.from([bytes])) as unknown as ReadableStream<Uint8Array>
 
-/** Every message of every stream, every position of every consumer, and the two buckets as their users see them. */
+/** Describes every stream, including the streams behind the two buckets, by a digest of its messages and the positions of its consumers. */
 async function contentsOf(nc: NatsConnection): Promise<string> {
   const jsm = await nc.jetstreamManager()
   const lines: string[] = []
@@ -155,7 +158,7 @@ async function change(nc: NatsConnection): Promise<void> {
   for await (const message of batch) message.ack()
 }
 
-/** Streams that are gone, streams that are empty, and one that only has more than it should. */
+/** Deletes four streams and a consumer, and purges one stream. The mirror and the sourcing stream are left in place. */
 async function destroy(nc: NatsConnection): Promise<void> {
   const jsm = await nc.jetstreamManager()
   await jsm.streams.purge('ORDERS')

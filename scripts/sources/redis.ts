@@ -1,4 +1,7 @@
-/** A Redis with every type of key, saved by its host; its password is a secret of the environment. */
+/**
+ * Sample source: a Redis server with keys of all common types, backed up from its data directory. Its password comes from an environment
+ * variable.
+ */
 import { readdir } from 'node:fs/promises'
 import { Redis } from 'ioredis'
 import { findProgram } from '../toolbox/find.ts'
@@ -32,7 +35,7 @@ const fill = (server: RedisServer): Promise<void> =>
     await client.set('elsewhere', 'another database')
   })
 
-/** Every key of every database; sets and hashes in order, since they have none. */
+/** Returns every key of every database with its value. Sets and hashes are sorted, because they have no stable order. */
 const contents = (server: RedisServer): Promise<string> =>
   withRedis(server, async (client) => {
     const lines: string[] = []

@@ -1,4 +1,4 @@
-/** A RocksDB store with two column families, some of it in files and some only in its log. */
+/** Sample source: a RocksDB store with two column families. Some of its data is in SST files, and some is only in the WAL. */
 import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'
@@ -9,7 +9,7 @@ import type { OpenSample } from './sample.ts'
 const ldb = async (path: string, ...args: string[]): Promise<string> =>
   (await run({ program: findProgram('ldb'), args: [`--db=${path}`, ...args] }, { maxOutputBytes: 256 * 1024 * 1024 })).stdout
 
-/** So many keys in order, without a gap; the same ones with the same values each time. */
+/** Writes `keys` sequential keys with reproducible values, and adds the column family `users`. */
 export async function fillStore(path: string, keys: number): Promise<void> {
   const args = [`--db=${path}`, '--benchmarks=fillseq', `--num=${keys}`, '--value_size=100', '--compression_type=none', '--seed=7']
   await run({ program: findProgram('db_bench'), args })
@@ -18,7 +18,7 @@ export async function fillStore(path: string, keys: number): Promise<void> {
   await ldb(path, 'put', 'k1', 'v1')
 }
 
-/** Every key with its value. */
+/** Returns a digest of all keys and values for each column family. */
 export async function storeContents(path: string): Promise<string> {
   const families = /^\{(.*)\}$/m.exec(await ldb(path, 'list_column_families'))?.[1]?.split(', ') ?? []
   const read = families.map(
@@ -39,7 +39,7 @@ export const openRocksdb: OpenSample = async (dir) => {
       await ldb(path, '--column_family=users', 'put', 'bo', 'two')
       await ldb(path, 'put', 'k1', 'v2')
     },
-    // What a program makes that finds nothing where its store was.
+    // Recreate the store, as an application would after losing it.
     async destroy() {
       await rm(path, { recursive: true })
       await ldb(path, 'put', 'first', 'again', '--create_if_missing')

@@ -1,21 +1,21 @@
-/** A populated system of one kind: what the quickstart shows, and what every driver is tested on from end to end. */
+/** The interface of a sample source: a populated system that the quickstart and the end-to-end driver tests use. */
 
 export interface SampleSource {
-  /** Of the registry. */
+  /** The driver's name in the registry. */
   driver: string
-  /** What stands under the source's name in holdfast.yaml, without its repository; secrets as references to `env`. */
+  /** The source's entry in holdfast.yaml, without `repository`. Secrets are references to the variables in `env`. */
   config: Record<string, unknown>
   env: Record<string, string>
-  /** All of its contents as text, the same for the same contents: large ones as digests. */
+  /** Returns a deterministic text form of all contents, with digests in place of large values. */
   contents(): Promise<string>
-  /** Changes and adds something, as users go on doing. */
+  /** Modifies and adds data, as normal use would. */
   change(): Promise<void>
-  /** Loses everything, as an accident does; the system itself runs on where a restore needs it to. */
+  /** Simulates accidental data loss. The server keeps running if a restore needs it. */
   destroy(): Promise<void>
-  /** What Holdfast left on it: snapshots, temporary names, locks, connections. */
+  /** Lists resources that Holdfast left on the system: snapshots, temporary names, locks and connections. */
   leftovers(): Promise<string[]>
   close(): Promise<void>
 }
 
-/** Starts the system in `dir`, which exists and is the sample's own, and fills it; the same seed gives the same contents. */
+/** Starts the system and fills it with data. `dir` must exist and belong to this sample alone. */
 export type OpenSample = (dir: string) => Promise<SampleSource>

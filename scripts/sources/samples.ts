@@ -1,8 +1,8 @@
-/** Every sample there is, under the name that its source has in the quickstart and in tests. */
+/** All sample sources, keyed by their source names in the quickstart and the tests. */
 import { lookUp } from '../toolbox/find.ts'
 import type { OpenSample } from './sample.ts'
 
-/** It cannot be installed on every machine. */
+/** FalkorDB cannot be installed on every machine. */
 const falkordb: Record<string, () => Promise<OpenSample>> =
   lookUp('falkordb-redis-server') === undefined ? {} : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
 

@@ -1,4 +1,4 @@
-/** What has to be true of every source: backed up and proved, lost, and back as it was at the moment of the backup. */
+/** The scenario that every source must pass: back up, verify, lose the data, and restore in place to the state at the backup. */
 import { ApplicationFailure } from '@temporalio/common'
 import type { WorkflowInput, WorkflowType } from '../../src/contract/inputs.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
@@ -9,18 +9,19 @@ export interface SourceRow {
   source: string
   driver: string
   recoveryPoint: string
-  /** A restore into a scratch instance was compared with what was captured. */
+  /** True if the full verification of the backup passed. */
   proof: boolean
-  /** After the loss and the restore over it, the contents are those of the moment of the backup. */
+  /** True if the contents after the restore in place equal the contents at the time of the backup. */
   restoredEqual: boolean
   seconds: number
 }
 
-/** Runs a workflow to its end, as an operator would. */
+/** Runs a workflow and returns its result. */
 export type Run = <T extends WorkflowType>(type: T, input: WorkflowInput<T>) => Promise<WorkflowResult<T>>
 
 type Told = Pick<SampleSource, 'driver' | 'contents' | 'change' | 'destroy'>
 
+/** Runs the scenario on a sample. Throws if a workflow fails, and reports a mismatch of the contents in `restoredEqual`. */
 export async function tellStory(run: Run, source: string, sample: Told): Promise<SourceRow> {
   const started = Date.now()
   const before = await sample.contents()
@@ -35,7 +36,7 @@ export async function tellStory(run: Run, source: string, sample: Told): Promise
   return { source, driver: sample.driver, recoveryPoint: id, proof: proof?.ok === true, restoredEqual, seconds }
 }
 
-/** A restore over a live target that was not confirmed is refused, and says what it would have replaced. */
+/** Returns the target's fingerprint by starting an unconfirmed restore in place, which is refused with that fingerprint. */
 async function fingerprintOf(run: Run, input: WorkflowInput<'restore'>): Promise<string> {
   const failure = await run('restore', input).then(
     () => undefined,

@@ -1,4 +1,4 @@
-/** Workflows of the sample: some end well, some do not, one goes on under a new run, one waits for ever with a child. */
+/** Workflows of the Temporal sample source. They complete, fail, continue as new, or wait indefinitely for a child workflow. */
 import { ApplicationFailure, condition, continueAsNew, executeChild, sleep } from '@temporalio/workflow'
 
 export async function order(number: number): Promise<string> {

@@ -1,4 +1,6 @@
-/** A Temporal of its own with a namespace: runs that ended in every way, runs that go on, schedules that run and one that is paused. */
+/**
+ * Sample source: a Temporal server with one namespace that has closed and running workflows, two active schedules and a paused schedule.
+ */
 import { fileURLToPath } from 'node:url'
 import { Client, Connection } from '@temporalio/client'
 import { defineSearchAttributeKey, SearchAttributeType } from '@temporalio/common'
@@ -96,7 +98,7 @@ async function makeNamespace({ connection: { workflowService, operatorService } 
 let bundled: Promise<string> | undefined
 
 async function withWorker<T>({ address }: TemporalServer, work: () => Promise<T>): Promise<T> {
-  // Bundling in this process would hold up the clients of the other samples, on a busy machine beyond their time limits.
+  // Bundling in this process would block the clients of the other samples, and on a busy machine they would time out.
   bundled ??= bundleWorkflows(undefined, workflowsPath)
   const workflowBundle = { code: await bundled }
   const connection = await NativeConnection.connect({ address })
@@ -134,7 +136,7 @@ async function makeRuns(client: Client): Promise<void> {
   await until(async () => String(await open()) === '4', { timeoutMs: 60_000, what: 'the open runs of the sample' })
 }
 
-/** None of them is due within the time of a test. */
+/** Creates three schedules, none of which is due during a test. */
 async function makeSchedules({ schedule }: Client): Promise<void> {
   const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: QUEUE, args: [1], memo: { by: 'schedule' } }
   await schedule.create({
@@ -168,7 +170,10 @@ async function listed(schedule: Client['schedule']): Promise<string[]> {
   return ids
 }
 
-/** How it is set up, and its schedules but for whether they are paused: a restore pauses them. Closed runs cannot be restored. */
+/**
+ * Describes the namespace settings, search attributes and schedules. Omits the paused state, because a restore pauses schedules, and the
+ * workflow runs, because closed runs cannot be restored.
+ */
 async function contentsOf({ schedule: schedules, connection: { workflowService, operatorService } }: Client): Promise<string> {
   const { namespaceInfo, config } = await workflowService.describeNamespace({ namespace: NAMESPACE })
   const { customAttributes } = await operatorService.listSearchAttributes({ namespace: NAMESPACE })
@@ -176,7 +181,7 @@ async function contentsOf({ schedule: schedules, connection: { workflowService, 
     `${namespaceInfo?.description} ${namespaceInfo?.ownerEmail} ${inOrder(namespaceInfo?.data)} ${config?.workflowExecutionRetentionTtl?.seconds}`,
     ...Object.entries(customAttributes).map(([name, type]) => `attribute ${name}: ${type}`),
   ]
-  // Their list lags behind: those that are known are asked for.
+  // The schedule list is eventually consistent, so also query the known IDs directly.
   for (const scheduleId of new Set([...SCHEDULES, ...(await listed(schedules))])) {
     const found = await workflowService.describeSchedule({ namespace: NAMESPACE, scheduleId }).catch(() => undefined)
     if (!found) continue
@@ -187,7 +192,7 @@ async function contentsOf({ schedule: schedules, connection: { workflowService, 
   return lines.sort().join('\n')
 }
 
-/** Maps of the API come in any order. */
+/** Serializes with sorted keys, because the API returns maps in arbitrary order. */
 const inOrder = (value: unknown): string => canonicalBytes(JSON.parse(JSON.stringify(value))).toString('utf8')
 
 async function change({ schedule }: Client): Promise<void> {
@@ -196,7 +201,7 @@ async function change({ schedule }: Client): Promise<void> {
   await until(async () => !(await listed(schedule)).includes('campaign'), { timeoutMs: 30_000, what: 'the schedule to be gone' })
 }
 
-/** All schedules, and a search attribute that they need. */
+/** Deletes all schedules, and a search attribute that one of them uses. */
 async function destroy({ schedule, connection: { operatorService } }: Client): Promise<void> {
   for (const id of await listed(schedule)) await schedule.getHandle(id).delete()
   await until(async () => (await listed(schedule)).length === 0, { timeoutMs: 30_000, what: 'the schedules to be gone' })

@@ -1,4 +1,4 @@
-/** What is checked of the sources before a test runs: types, style, import arrows. Each counts as one test. */
+/** Static checks that run before the tests: types, style and import rules. Each counts as one test. */
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 
@@ -10,7 +10,7 @@ export interface Check {
 
 const LINES = 100
 
-/** Runs all of them, together. */
+/** Runs all checks concurrently. The output of each is truncated to 100 lines. */
 export function checkSources(root: string, signal: AbortSignal): Promise<Check[]> {
   const bin = (name: string) => join(root, 'node_modules', '.bin', name)
   const check = async (name: string, program: string, ...args: string[]): Promise<Check> => {

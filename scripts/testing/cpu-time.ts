@@ -1,4 +1,4 @@
-/** A setup file of vitest: notes the CPU time of each test file, including the servers and programs that it started. */
+/** A vitest setup file that records the CPU time of each test file, including the servers and programs that it started. */
 import { readFileSync } from 'node:fs'
 import { afterAll } from 'vitest'
 
@@ -8,7 +8,7 @@ declare module 'vitest' {
   }
 }
 
-/** Linux counts in hundredths of a second on every machine. */
+/** Linux reports CPU time in hundredths of a second. */
 const TICKS_PER_SECOND = 100
 
 const before = cpuSeconds()
@@ -18,10 +18,10 @@ afterAll(({}, suite) => {
   suite.meta.cpuSeconds = cpuSeconds() - before
 })
 
-/** CPU time of this process and of all children that have ended. */
+/** Returns the CPU time of this process and of its exited children. */
 function cpuSeconds(): number {
   const stat = readFileSync('/proc/self/stat', 'utf8')
-  // The second field is the program's name, which may hold spaces; user, system and the children's are the 14th to 17th.
+  // Field 2 is the program name, which may contain spaces. Fields 14 to 17 are the user and system times of the process and its children.
   const times = stat
     .slice(stat.lastIndexOf(')') + 2)
     .split(' ')

@@ -1,4 +1,6 @@
-/** Where a test run keeps everything: in memory if there is room, as clusters of a thousand files each come and go by the hundred. */
+/**
+ * The temporary directory of a test run. It is on tmpfs if possible, because a run creates hundreds of clusters of a thousand files each.
+ */
 import { chmod, lstat, mkdir, readdir, rm, statfs, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -6,11 +8,11 @@ import { run } from '../../src/process/run.ts'
 import { isRunning } from '../toolbox/running.ts'
 
 export interface TestFolder {
-  /** The tests' TMPDIR; what is in it after them was left behind. */
+  /** The `TMPDIR` of the tests. Anything that remains in it after the run is a leftover. */
   tests: string
   report: string
   workflows: string
-  /** What Node compiled, for every further process of the run. */
+  /** Node's compile cache, shared by all processes of the run. */
   compiled: string
   /** Data directories that tests copy instead of running initdb. */
   templates: string
@@ -19,28 +21,31 @@ export interface TestFolder {
 
 const MEMORY = '/dev/shm'
 const GIB = 2 ** 30
-/** A file that has clusters was seen to hold half a GiB, and four run at once; the rest of the memory is for the servers. */
+/**
+ * Free tmpfs space and free memory required, in bytes. A test file with clusters was measured at 0.5 GiB, and four run at once. The
+ * remaining memory is for the servers.
+ */
 export const ROOM = { files: 6 * GIB, memory: 10 * GIB }
 
-/** Makes it, and removes those of runs that were killed. Who set TMPDIR has it there. */
+/** Creates the directory, and removes the directories of killed runs. If `TMPDIR` is set, it is used instead of tmpfs. */
 export async function openTestFolder(): Promise<TestFolder> {
   const inMemory = !process.env['TMPDIR'] && (await holdsTests(MEMORY, ROOM))
   const parent = inMemory ? MEMORY : tmpdir()
   await removeAbandoned(parent)
-  // Short: sockets lie below it, whose whole path has 107 bytes.
+  // Keep the path short, because it contains Unix sockets, whose paths are limited to 107 bytes.
   const base = join(parent, `hf-${process.pid}`)
   const [tests, compiled, templates] = [join(base, 't'), join(base, 'compiled'), join(base, 'templates')]
   await mkdir(base)
   for (const folder of [tests, compiled, templates]) {
     await mkdir(folder)
-    // As the one it stands for: servers that run as another user keep their data below it.
+    // Same mode as /tmp, because servers that run as another user store their data here.
     await chmod(folder, 0o1777)
   }
   const remove = () => rm(base, { recursive: true, force: true, maxRetries: 5 })
   return { tests, report: join(base, 'report.json'), workflows: join(base, 'workflows.js'), compiled, templates, remove }
 }
 
-/** Whether the folder is in memory, has the room, and does what tests ask of a file system: run programs, keep attributes. */
+/** Returns true if `folder` is on tmpfs, has enough space and memory, and supports executable files and extended attributes. */
 export async function holdsTests(folder: string, room: typeof ROOM): Promise<boolean> {
   const found = await statfs(folder).catch(() => undefined)
   if (found?.type !== 0x01021994 || found.bavail * found.bsize < room.files || process.availableMemory() < room.memory) return false
@@ -56,7 +61,7 @@ export async function holdsTests(folder: string, room: typeof ROOM): Promise<boo
   }
 }
 
-/** The folders of our own runs whose process is gone. */
+/** Removes the current user's test directories whose process has exited. */
 export async function removeAbandoned(parent: string): Promise<void> {
   for (const name of await readdir(parent)) {
     const pid = Number(/^hf-(\d+)$/.exec(name)?.[1])

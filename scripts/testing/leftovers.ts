@@ -1,16 +1,16 @@
-/** What a test run leaves behind: processes that carry its mark, and files in its temporary folder. */
+/** Finds and stops processes that a test run left behind. */
 import { readdirSync, readFileSync } from 'node:fs'
 import { until } from '../../src/process/wait.ts'
 
 const MARK = 'HOLDFAST_TEST_RUN'
 const FORCED_MS = 10_000
 
-/** Environment that marks every process of the run, also those that outlive their parent. */
+/** Returns the environment variable that marks every process of the run, including processes that outlive their parent. */
 export function markOf(run: string): Record<string, string> {
   return { [MARK]: run }
 }
 
-/** Stops what still runs once it had time to end by itself; gives a line for each that had to be stopped. */
+/** Waits up to `graceMs` for the run's processes to exit, then stops the rest. Returns one message per process that had to be stopped. */
 export async function stopLeftovers(run: string, patienceMs: number): Promise<string[]> {
   const gone = await until(() => marked(run).length === 0, { timeoutMs: patienceMs, what: 'the processes of the tests to end' }).catch(
     () => false,
@@ -33,7 +33,7 @@ function marked(run: string): { pid: number; command: string }[] {
   })
 }
 
-/** Empty where the process has ended or belongs to somebody else. */
+/** Returns an empty string if the process has exited or belongs to another user. */
 function read(path: string): string {
   try {
     return readFileSync(path, 'utf8')
@@ -46,6 +46,6 @@ function signal(pid: number, name: NodeJS.Signals): void {
   try {
     process.kill(pid, name)
   } catch {
-    // It has ended in the meantime.
+    // The process has already exited.
   }
 }

@@ -1,8 +1,8 @@
-/** The order of the test files: whole folders of long ones first, so that at the end no core waits for one that runs alone. */
+/** Runs the folders with the longest test files first, so that a run does not end with one long file while the other cores are idle. */
 import { relative, sep } from 'node:path'
 import { BaseSequencer, type TestSpecification } from 'vitest/node'
 
-/** From some minutes a file down to a second; within a folder vitest's own order, by size or by how long each took last time. */
+/** Ordered from minutes per file down to a second. Within a folder, vitest's own order applies (by file size or previous duration). */
 export const FOLDERS = ['e2e', 'chaos', 'workflows', 'drivers', 'stand-ins', 'replay', 'conformance', 'unit']
 
 export class LongestFirst extends BaseSequencer {

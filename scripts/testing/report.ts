@@ -1,4 +1,4 @@
-/** Reads what vitest's JSON reporter wrote. */
+/** Reads the output of vitest's JSON reporter. */
 import { readFileSync } from 'node:fs'
 
 interface VitestReport {
@@ -10,15 +10,18 @@ interface VitestReport {
 export interface Counts {
   passed: number
   failed: number
-  /** Full names of the tests that did not run here. */
+  /** Full names of the skipped tests. */
   skipped: string[]
 }
 
-/** Counts of the run; `exitCode` is vitest's, which also knows of errors outside of any test. */
+/**
+ * Returns the test counts from a report file. A missing report, a run without passed tests, or a non-zero vitest `exitCode` (an error
+ * outside any test) yields at least one failure.
+ */
 export function countsOf(file: string, exitCode: number | null): Counts {
   const report = read(file)
   if (!report) return { passed: 0, failed: 1, skipped: [] }
-  // A file that cannot be loaded, or whose set-up fails, is a failure without a failed test.
+  // A file that fails to load or to set up counts as a failure, although it has no failed test.
   const broken = report.testResults.filter(
     (result) => result.status === 'failed' && !result.assertionResults.some((test) => test.status === 'failed'),
   )

@@ -1,9 +1,9 @@
-/** A reporter of vitest that ends a run with its slowest files, so that whoever makes the tests slower sees it. */
+/** A vitest reporter that lists the slowest files at the end of a run, to make slowdowns visible. */
 import { relative } from 'node:path'
 import type { Reporter, TestModule, Vitest } from 'vitest/node'
 
 export interface FileTime {
-  /** From the root of the tree. */
+  /** Path relative to the project root. */
   file: string
   /** From the import of the file to the end of its last hook. */
   seconds: number
@@ -26,7 +26,7 @@ export default class SlowestFiles implements Reporter {
   }
 }
 
-/** Lines with the slowest files, and with the sums of their folders where there are several. */
+/** Returns report lines for the slowest files, plus totals per folder if the run covered several folders. */
 export function slowest(files: readonly FileTime[], count = SLOWEST): string[] {
   const folders = [...Map.groupBy(files, ({ file }) => file.split('/').slice(0, 2).join('/'))].map(([name, members]) => ({
     file: `${name}: ${members.length} ${members.length === 1 ? 'file' : 'files'}`,

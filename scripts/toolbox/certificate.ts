@@ -1,4 +1,4 @@
-/** A certificate authority of one's own and a server certificate for loopback, made by openssl. */
+/** Creates a private certificate authority and a server certificate with openssl. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
@@ -12,7 +12,11 @@ export interface Certificate {
 
 const LOOPBACK = ['IP:127.0.0.1', 'DNS:localhost']
 
-/** Writes ca.pem, server.pem and server.key into the folder; absolute paths, for servers that change directory. */
+/**
+ * Writes ca.pem, server.pem and server.key into `dir`, and returns their paths. `dir` must be absolute.
+ *
+ * @param names - Subject alternative names, like `DNS:localhost`. Defaults to loopback.
+ */
 export async function makeCertificate(dir: string, names: readonly string[] = LOOPBACK): Promise<Certificate> {
   const program = findProgram('openssl')
   const at = (name: string) => join(dir, name)

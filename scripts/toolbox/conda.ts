@@ -1,4 +1,4 @@
-/** Packages of conda-forge. */
+/** Fetches and installs conda-forge packages. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -6,17 +6,17 @@ import { run } from '../../src/process/run.ts'
 import { lookUp } from './find.ts'
 import type { Ready } from './ready-programs.ts'
 
-/** Any of them will do: they take the same arguments. */
+/** These clients accept the same arguments, so any of them can be used. */
 const CLIENTS = ['micromamba', 'mamba', 'conda']
 
-/** Unpacks the one package that has this name, version and SHA-256, without what it depends on. No script of it runs. */
+/** Unpacks the package with this name, version and SHA-256, without its dependencies and without running its scripts. */
 export async function unpackConda({ name, sha256 }: NonNullable<Ready['conda']>, folder: string, signal?: AbortSignal): Promise<void> {
   await create(join(folder, 'environment'), folder, ['--download-only', '--no-deps', `${name}[sha256=${sha256}]`], signal)
 }
 
-/** Installs a package with all that it needs. It works at this place only. */
+/** Installs a package and its dependencies into `folder`. The installation cannot be moved afterwards. */
 export async function installConda(name: string, folder: string, signal?: AbortSignal): Promise<void> {
-  // An attempt that was killed left its own.
+  // Remove the leftovers of a killed attempt.
   for (const left of [folder, `${folder}.fetched`]) await rm(left, { recursive: true, force: true })
   await create(folder, `${folder}.fetched`, [name], signal)
   await rm(`${folder}.fetched`, { recursive: true, force: true })

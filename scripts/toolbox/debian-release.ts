@@ -1,27 +1,27 @@
-/** Packages of another Debian release, unpacked into a folder with the libraries that they need. Nothing is installed. */
+/** Unpacks packages of another Debian release, and the libraries that they need, into a directory. Installs nothing on the system. */
 import { mkdir, readdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 
 const KEYRING = '/usr/share/keyrings/debian-archive-keyring.gpg'
-/** Of all that a package depends on, what its programs load or call. */
+/** Matches the dependencies that a package's programs load or call at run time. */
 const NEEDED = /^(lib(?!llvm)(?!.*perl)|zlib1g|postgresql-client-\d|valkey-tools)/
 
-/** The rest is sid's. */
+/** Takes PostgreSQL 19 from experimental. All other packages come from sid. */
 const FROM_EXPERIMENTAL = 'Package: src:postgresql-19\nPin: release a=experimental\nPin-Priority: 990\n'
 
 export interface Release {
-  /** The packages and their libraries, the C library included. */
+  /** Returns the names of the packages and their runtime dependencies, including the C library. */
   needs(...names: string[]): Promise<string[]>
   unpack(packages: readonly string[], folder: string): Promise<void>
-  /** Removes what apt keeps. */
+  /** Removes apt's state directory. */
   close(): Promise<void>
 }
 
 /**
- * Reads the package lists of a release, like `trixie`, or with its security updates, like `trixie-security`. apt compares
- * digests of packages with them, and their signature with Debian's keys.
+ * Reads the package lists of a release, like `trixie`, or of a release with its security updates, like `trixie-security`.
+ * apt checks the signature of the lists against Debian's keys, and the checksum of each package against the lists.
  */
 export async function openRelease(name: string, state: string, signal?: AbortSignal): Promise<Release> {
   const packages = join(state, 'packages')
@@ -40,18 +40,18 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
     `Dir::Etc::SourceList=${sources}`,
     'Dir::Etc::SourceParts=/dev/null',
     `Dir::Etc::Preferences=${preferences}`,
-    // Lists and packages of its own: the machine's stay as they are, and no root is needed.
+    // Separate lists and cache leave the system's apt state unchanged and need no root access.
     `Dir::State::Lists=${join(state, 'lists')}`,
     `Dir::Cache=${state}`,
     'Dir::Cache::pkgcache=pkgcache.bin',
-    // As if nothing were installed: libraries of this machine are too old for the programs.
+    // Resolve dependencies as if nothing were installed, because the system's libraries are too old for these programs.
     'Dir::State::Status=/dev/null',
     'Debug::NoLocking=true',
     'APT::Sandbox::User=',
     'APT::Install-Recommends=false',
     'Acquire::Languages=none',
     'Acquire::IndexTargets::deb::DEP-11::DefaultEnabled=false',
-    // Debian renews the lists of a release in preparation at its leisure.
+    // The lists of an unreleased Debian version are renewed irregularly and may have expired.
     'Acquire::Check-Valid-Until=false',
   ]
   const apt = (...args: string[]) =>
@@ -74,7 +74,11 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
   }
 }
 
-/** The machine's own mirror of Debian. Throws TOOL_MISSING where its package lists name none. */
+/**
+ * Returns the URL of the system's Debian mirror.
+ *
+ * @throws TOOL_MISSING if the package lists name no Debian mirror.
+ */
 async function mirror(signal: AbortSignal | undefined): Promise<string> {
   const args = ['indextargets', '--format', '$(ORIGIN) $(REPO_URI)', 'Created-By: Packages']
   const { stdout } = await run({ program: 'apt-get', args }, { signal })

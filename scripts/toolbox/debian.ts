@@ -1,4 +1,4 @@
-/** Programs from Debian packages. Services that come with them are not started and no PostgreSQL cluster is made. */
+/** Installs Debian packages without starting their services or creating a PostgreSQL cluster. */
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { run } from '../../src/process/run.ts'
@@ -8,22 +8,22 @@ import type { Program } from './programs.ts'
 import { whileTelling } from './progress.ts'
 
 const MARK = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
-/** What package scripts ask before they start a service: 101 forbids it. */
+/** Package scripts run this file before they start a service. Exit code 101 forbids the start. */
 const POLICY = '/usr/sbin/policy-rc.d'
-/** Keeps the package of PostgreSQL from making and starting a cluster "main" on its first installation. */
+/** Prevents the PostgreSQL package from creating and starting the cluster "main" on first installation. */
 const CLUSTER = '/etc/postgresql-common/createcluster.d/zz-holdfast.conf'
 
-/** The packages that bring the programs, each once. */
+/** Returns the distinct Debian packages that provide the programs. */
 export function debianPackages(programs: readonly Program[]): string[] {
   return [...new Set(programs.flatMap(({ from }) => ('debian' in from ? [from.debian] : [])))]
 }
 
-/** True where this user and this machine can install packages. */
+/** Returns true if this process runs as root and apt-get is available. */
 export function mayInstallDebian(): boolean {
   return process.getuid?.() === 0 && lookUp('apt-get') !== undefined
 }
 
-/** Installs the packages; what is installed already stays at its version, so that no running server is restarted. */
+/** Installs the packages. Does not upgrade installed packages, so that no running server is restarted. */
 export async function installDebian(packages: readonly string[], progress: Progress, signal?: AbortSignal): Promise<void> {
   const env = { DEBIAN_FRONTEND: 'noninteractive', NEEDRESTART_MODE: 'l' }
   const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', '-o', 'DPkg::Lock::Timeout=300', ...args], env }, { signal })
@@ -38,7 +38,10 @@ export async function installDebian(packages: readonly string[], progress: Progr
   }
 }
 
-/** Keeps services from starting while packages are installed. A policy that the machine has of its own stays as it is. */
+/**
+ * Prevents services from starting during the installation, and returns a function that undoes this. An existing policy of the system is
+ * left unchanged.
+ */
 async function quieten(): Promise<() => Promise<void>> {
   const files: string[] = []
   if (!existsSync(POLICY) || readFileSync(POLICY, 'utf8').includes(MARK)) {

@@ -1,4 +1,4 @@
-/** A name server of one's own: bind9, authoritative for one zone, on loopback, open to dynamic updates that carry its key. */
+/** Starts a local BIND 9 server that is authoritative for one zone and accepts dynamic updates signed with its TSIG key. */
 import { randomBytes } from 'node:crypto'
 import { writeFile } from 'node:fs/promises'
 import { Resolver } from 'node:dns/promises'
@@ -22,22 +22,22 @@ export interface TsigKey {
 }
 
 export interface DnsOptions {
-  /** Keeps the configuration, the zone and its journal; a temporary folder that stop() removes by default. */
+  /** Directory for the configuration, the zone and its journal. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   zone: string
-  /** Beside SOA and NS. Names and values are taken as a zone file has them: relative, or absolute with a dot at the end. */
+  /** Records in addition to SOA and NS. Names and values use zone file syntax: relative, or absolute with a trailing dot. */
   records: DnsRecord[]
   address?: string
   port?: number
   key?: TsigKey
-  /** Follows this server (`address:port`) instead of holding the zone itself; it takes over what that one sends it. */
+  /** If set, runs as a secondary that transfers the zone from this server (`address:port`). */
   primary?: string
-  /** Secondaries (`address:port`) that are told of each change. */
+  /** Secondaries (`address:port`) to notify of each change. */
   notify?: string[]
 }
 
 export interface DnsServer extends Server {
-  /** `address:port`, as the config wants it. */
+  /** `address:port`, the format that holdfast.yaml uses. */
   server: string
   address: string
   port: number
@@ -57,7 +57,7 @@ export async function startDns(options: DnsOptions): Promise<DnsServer> {
   if (!options.primary) await writeFile(join(dir, 'zone.db'), zoneFile(options.records, address))
   const started = await startServer({
     what: `the name server on ${server}`,
-    // -g: in the foreground, messages to the log file, no syslog. One thread is plenty, and quicker to stop.
+    // `-g` runs in the foreground and logs to stderr instead of syslog. One thread is enough, and stops faster.
     command: { program: findProgram('named'), args: ['-g', '-n', '1', '-c', configFile], cwd: dir },
     logFile: join(dir, 'named.log'),
     answers: () => answers(server, options.zone),
@@ -74,13 +74,13 @@ interface Settled extends DnsOptions {
   lockFile: string
 }
 
-/** Before 9.20 a second server of one machine has to say it; since then nobody may. */
+/** Before BIND 9.20, a second server on a machine needs `lock-file none`. Later versions reject the option. */
 async function lockFile(): Promise<string> {
   const { stdout } = await run({ program: findProgram('named'), args: ['-v'] })
   return Number(/^BIND 9\.(\d+)/.exec(stdout)?.[1]) < 20 ? 'lock-file none;' : ''
 }
 
-// Every path is named, so that none of the system's is used: it runs beside another bind9, and as any user.
+// Sets every path explicitly, so that the server can run as any user and next to another BIND instance.
 function configuration({ dir, zone, address, port, key, lockFile, primary, notify = [] }: Settled): string {
   const role = primary
     ? `type secondary; file "zone.db"; masterfile-format text; primaries { ${withPort(primary)}; };`

@@ -1,4 +1,4 @@
-/** Finds each program of the toolbox on PATH or in the cache, and installs what is missing. Costs nothing where all are there. */
+/** Finds the toolbox programs on PATH or in the cache, and installs any that are missing. */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { withLock } from '../lock.mjs'
 import { debianPackages, installDebian, mayInstallDebian } from './debian.ts'
@@ -11,14 +11,18 @@ import { installFromReleases, mayUnpackDebian } from './releases.ts'
 export type Progress = (line: string) => void
 
 export interface EnsureOptions {
-  /** Only these programs; by default all but the optional ones. */
+  /** The programs to install. Defaults to `PAIR` and `ENGINES`. */
   only?: readonly Program[]
-  /** A line for each wait; standard error by default. */
+  /** Receives progress messages. Defaults to stderr. */
   progress?: Progress
   signal?: AbortSignal
 }
 
-/** Resolves once every program is there. Throws TOOL_MISSING naming all that cannot be installed here, with the command that does it. */
+/**
+ * Installs the missing programs under a lock. Returns immediately if none are missing.
+ *
+ * @throws TOOL_MISSING if programs cannot be installed on this machine. The error names them and the next step.
+ */
 export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> {
   if (missing(options.only).length === 0) return
   const progress = options.progress ?? toStderr
@@ -29,10 +33,14 @@ export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> 
   })
 }
 
-/** Installs the programs of `npm test`. That suite skips nothing, so this throws TOOL_MISSING if one cannot be installed. */
+/**
+ * Installs the programs for `npm test`.
+ *
+ * @throws TOOL_MISSING if any program cannot be installed, because that suite must not skip tests.
+ */
 export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
   await ensureToolbox({ ...options, only: FAST_SUITE })
-  // Either server will do. Vault comes only from conda-forge, which needs a conda client.
+  // The tests accept Vault or OpenBao. Vault is available only from conda-forge, which needs a conda client.
   if (lookUp('vault') || lookUp('bao')) return
   const install = (program: string) => ensureToolbox({ ...options, only: OPTIONAL.filter(({ name }) => name === program) })
   await install('vault').catch(() => install('bao'))
@@ -78,12 +86,12 @@ async function install(programs: readonly Program[], progress: Progress, signal:
 
 interface Beyond {
   programs: readonly Program[]
-  /** What installing them takes. */
+  /** The prerequisite that this machine lacks. */
   takes: string
   next: string
 }
 
-/** The programs that cannot be installed here, by what that would take. */
+/** Returns the programs that cannot be installed on this machine, grouped by the missing prerequisite. */
 function beyondReach(programs: readonly Program[]): Beyond[] {
   const debian = mayInstallDebian() ? [] : programs.filter(({ from }) => 'debian' in from)
   const wheel = mayInstallFalkorDB() ? [] : programs.filter(({ from }) => 'wheel' in from)

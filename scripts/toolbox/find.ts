@@ -1,10 +1,14 @@
-/** Where a program of the toolbox is on this machine. */
+/** Locates toolbox programs on this machine. */
 import { accessSync, constants, existsSync, realpathSync, statSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { cacheBin, pinnedBin, POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from './programs.ts'
 
-/** Absolute path of the program. Throws TOOL_MISSING, naming the command that installs it. */
+/**
+ * Returns the absolute path of the program.
+ *
+ * @throws TOOL_MISSING if it is not installed. The error names the command that installs it.
+ */
 export function findProgram(name: string): string {
   const found = lookUp(name)
   if (found) return found
@@ -15,13 +19,13 @@ export function findProgram(name: string): string {
   })
 }
 
-/** The same, or undefined where it is missing. A name that ends in `.so` is an extension of PostgreSQL. */
+/** Like `findProgram`, but returns undefined if the program is missing. A name that ends in `.so` is a PostgreSQL extension. */
 export function lookUp(name: string): string | undefined {
   if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from
   const folders = [...onPath, from && 'ready' in from ? pinnedBin(from.ready) : cacheBin(), '/usr/sbin', '/sbin']
-  // All of PostgreSQL's programs of one version, whatever else is on PATH.
+  // Take all PostgreSQL programs from one version, regardless of PATH.
   if (from && 'debian' in from && from.debian === POSTGRES_PACKAGE) folders.unshift(POSTGRES_BIN)
   return folders.map((folder) => join(folder, name)).find(isExecutable)
 }
@@ -29,7 +33,7 @@ export function lookUp(name: string): string | undefined {
 export function isExecutable(path: string): boolean {
   try {
     accessSync(path, constants.X_OK)
-    // Debian's wrapper chooses a version by cluster, and may find none.
+    // Skip Debian's `pg_wrapper`, which selects a version by cluster and may find none.
     return statSync(path).isFile() && !realpathSync(path).endsWith('/pg_wrapper')
   } catch {
     return false

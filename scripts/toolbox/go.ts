@@ -1,4 +1,4 @@
-/** Programs built from Go modules, by the machine's own Go or by conda-forge's. */
+/** Builds programs from Go modules, with the system's Go or with Go from conda-forge. */
 import { glob, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -6,10 +6,10 @@ import { run } from '../../src/process/run.ts'
 import { unpackConda } from './conda.ts'
 import { isExecutable, lookUp } from './find.ts'
 
-/** For machines without Go: the build takes minutes, but only once. */
+/** The toolchain for machines without Go. */
 const GO = { name: 'go==1.26.3', sha256: '79ca91d63d14f0eb151a6e3e199b880e277e8485083f7001321b6c3178f877da' }
 
-/** Builds the module and gives the program's path. The folder also takes what the build downloads and compiles. */
+/** Builds the module and returns the program's path. The build's downloads and cache are also stored in `folder`. */
 export async function buildWithGo(name: string, module: string, folder: string, signal?: AbortSignal): Promise<string> {
   const go = lookUp('go') ?? ['/usr/local/go/bin/go', '/usr/lib/go/bin/go'].find(isExecutable) ?? (await goOfConda(folder, signal))
   const env = {
@@ -18,7 +18,7 @@ export async function buildWithGo(name: string, module: string, folder: string, 
     GOCACHE: join(folder, 'cache'),
     GOTMPDIR: join(folder, 'tmp'),
     CGO_ENABLED: '0',
-    // Read-only modules could not be removed.
+    // Go makes downloaded modules read-only by default, which would prevent their removal.
     GOFLAGS: [process.env.GOFLAGS, '-modcacherw'].filter(Boolean).join(' '),
   }
   await mkdir(env.GOTMPDIR, { recursive: true })

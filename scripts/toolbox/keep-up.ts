@@ -1,4 +1,6 @@
-/** Keeps one postmaster up, as systemd would: restarts it when it dies, refuses while masked, is its parent and reaps it. */
+/**
+ * Supervises one postmaster as systemd would: runs it as a child process, restarts it when it exits, and refuses to start it while masked.
+ */
 import { appendFileSync } from 'node:fs'
 import { readFile, rm, stat } from 'node:fs/promises'
 import { createServer } from 'node:net'
@@ -8,7 +10,7 @@ import { startDaemon } from '../../src/process/daemon.ts'
 import { postmasterCommand } from './postgres.ts'
 import { type Answer, type Verb, socketOf } from './supervisor-client.ts'
 
-/** What `<dir>/site.json` says. */
+/** The content of `<dir>/site.json`. */
 export interface SiteFile {
   dataDir: string
   binDir: string
@@ -20,7 +22,7 @@ const READY_MS = 120_000
 const STOP_MS = 60_000
 const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 
-/** The state of one site: wanted or not, masked or not, running or not. */
+/** Tracks whether the postmaster of one site should run, is masked and is running. */
 class Keeper {
   private readonly dir: string
   private readonly site: SiteFile
@@ -72,7 +74,7 @@ class Keeper {
     return { exitCode: this.child ? 0 : 3, message: `${state}${this.masked ? ', masked' : ''}${this.wanted ? '' : ', not wanted'}` }
   }
 
-  /** Synchronous: resolves once it accepts connections, or with what it said when it refused. */
+  /** Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of its log. */
   private async start(): Promise<Answer> {
     if (this.masked) return { exitCode: 4, message: 'masked: a start is refused' }
     this.wanted = true
@@ -87,7 +89,7 @@ class Keeper {
     return { exitCode: 1, message: `postgres exited ${this.lastExit}: ${await this.said()}` }
   }
 
-  /** The end of what it printed since its last start. */
+  /** Returns the last five log lines since the most recent start. */
   private async said(): Promise<string> {
     const text = await readFile(this.logFile).catch(() => Buffer.alloc(0))
     return text.subarray(this.logFrom).toString('utf8').trim().split('\n').slice(-5).join('\n')
@@ -117,7 +119,7 @@ class Keeper {
     if (this.wanted && !this.masked && !this.child) await this.spawn().catch((error: Error) => this.log(`restart failed: ${error.message}`))
   }
 
-  /** The line that pg_ctl -w waits for as well. */
+  /** Reads the status line of postmaster.pid, as `pg_ctl -w` does. */
   private async ready(pid: number): Promise<boolean> {
     const lines = (await readFile(join(this.site.dataDir, 'postmaster.pid'), 'utf8').catch(() => '')).split('\n')
     return Number(lines[0]) === pid && /^(ready|standby)\s*$/.test(lines[7] ?? '')
@@ -134,7 +136,7 @@ class Keeper {
     return this.child === child ? { exitCode: 1, message: `postmaster ${child.pid} does not stop` } : { exitCode: 0, message: 'down' }
   }
 
-  /** Takes postgres down with it, by force when it does not go. */
+  /** Stops PostgreSQL, escalating from SIGINT to SIGQUIT and SIGKILL. */
   async end(): Promise<void> {
     const child = this.child
     this.wanted = false
@@ -153,7 +155,7 @@ class Keeper {
   }
 }
 
-/** Serves the commands of `dir` until it is told to end; resolves with the exit code. */
+/** Serves commands on the control socket in `dir` until SIGTERM, SIGINT or SIGHUP. Then stops PostgreSQL and returns the exit code. */
 export async function keepUp(dir: string): Promise<number> {
   const site = JSON.parse(await readFile(join(dir, 'site.json'), 'utf8')) as SiteFile
   const keeper = new Keeper(dir, site)

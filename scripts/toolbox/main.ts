@@ -1,4 +1,4 @@
-/** `npm run toolbox`: installs what is missing and shows where each program is. `-- name…` for some of them only. */
+/** `npm run toolbox`: installs missing programs and prints the path of each. `npm run toolbox -- <name>…` selects programs. */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { ensureToolbox } from './ensure.ts'
 import { findProgram } from './find.ts'

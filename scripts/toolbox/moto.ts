@@ -1,4 +1,4 @@
-/** The AWS API stand-in moto, for what no server on this machine speaks: Route 53. It answers the API, not DNS. */
+/** Starts moto, an AWS API emulator, for the Route 53 tests. It implements the API but does not answer DNS queries. */
 import { existsSync } from 'node:fs'
 import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -15,7 +15,7 @@ export interface MotoServer extends Server {
   endpoint: string
 }
 
-/** Starts it, with nothing in it; resolves once it answers. Installs it where it is missing. */
+/** Starts an empty moto server, installing it first if necessary. Resolves once it responds. */
 export async function startMoto(): Promise<MotoServer> {
   const installed = await ensureMoto()
   const port = await freePort()
@@ -40,11 +40,11 @@ export async function startMoto(): Promise<MotoServer> {
   return { endpoint, ...server }
 }
 
-/** The folder that Python finds moto in: made for the Python on PATH, by the first who needs it. */
+/** Installs moto for the Python on PATH if it is missing. Returns the directory for `PYTHONPATH`. */
 export async function ensureMoto(): Promise<string> {
   const { stdout } = await run({ program: 'python3', args: ['-c', 'import sys; print(sys.implementation.cache_tag)'] })
   const folder = join(cacheDir(), `moto-${VERSION}-${stdout.trim()}`)
-  // The folder appears by its renaming: if it is there, it is whole.
+  // The directory is created by a rename, so it is complete if it exists.
   if (existsSync(folder)) return folder
   return withLock(`moto ${cacheDir()}`, async () => {
     if (existsSync(folder)) return folder

@@ -1,4 +1,4 @@
-/** A NATS server of one's own, with JetStream, on loopback. */
+/** Starts a local NATS server with JetStream. */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { findProgram } from './find.ts'
@@ -6,29 +6,29 @@ import { freePort } from './ports.ts'
 import { type Server, serverFolder, startServer } from './server.ts'
 
 export interface NatsOptions {
-  /** Keeps configuration, log and streams; a temporary folder that stop() removes by default. */
+  /** Directory for the configuration, log and streams. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
-  /** Where JetStream makes its folder `jetstream`; in `dir` by default. */
+  /** Parent of JetStream's `jetstream` directory. Defaults to `dir`. */
   storeDir?: string
   port?: number
   /** JetStream's domain; none by default. */
   domain?: string
-  /** Asked of every client; none by default. */
+  /** Token that clients must present. By default the server requires no authentication. */
   token?: string
-  /** Further lines of its configuration, as the server's manual has them. */
+  /** Additional lines in the NATS configuration format. */
   config?: string
 }
 
 export interface NatsServer extends Server {
   url: string
-  /** HTTP: /healthz, /varz, /jsz. */
+  /** Base URL of the HTTP monitoring endpoints, such as /healthz, /varz and /jsz. */
   monitorUrl: string
   port: number
   dir: string
   storeDir: string
 }
 
-/** Starts the server; resolves once JetStream has recovered its streams. Its configuration is written anew at each start. */
+/** Starts the server, and resolves once JetStream has recovered its streams. Rewrites the configuration file on every start. */
 export async function startNats(options: NatsOptions = {}): Promise<NatsServer> {
   const program = findProgram('nats-server')
   const port = options.port ?? (await freePort())
@@ -36,7 +36,7 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
   const { dir, remove } = await serverFolder(options.dir, 'holdfast-nats-')
   const storeDir = options.storeDir ?? dir
   const configFile = join(dir, 'nats.conf')
-  // In a file: an argument can be read by every user of the machine, and the token is a secret.
+  // The token goes into a file, because all users of the machine can read command-line arguments.
   await writeFile(configFile, configuration(options, port, monitorPort, storeDir), { mode: 0o600 })
   await chmod(configFile, 0o600)
   const monitorUrl = `http://127.0.0.1:${monitorPort}`

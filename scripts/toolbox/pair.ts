@@ -1,4 +1,4 @@
-/** Two sites of one database: a primary on 127.0.0.2, a streaming standby on 127.0.0.3, each kept up by a supervisor. */
+/** Creates a local failover group: a primary on 127.0.0.2 and a streaming standby on 127.0.0.3, each under a supervisor. */
 import { appendFile, chmod, mkdir, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -24,28 +24,28 @@ import { type Answer, ask, socketOf, type Verb } from './supervisor-client.ts'
 const SUPERVISOR = fileURLToPath(new URL('./supervisor.ts', import.meta.url))
 
 export interface PairOptions {
-  /** The machine's own by default. */
+  /** Defaults to the system's version. */
   version?: PostgresVersion
   dir?: string
   port?: number
-  /** Lines of postgresql.conf of both sites, over the defaults of createCluster. */
+  /** postgresql.conf settings for both sites. They override the defaults of `createCluster`. */
   settings?: Record<string, string>
   dbname?: string
   slot?: string
-  /** Seconds after which a supervisor restarts a site that died. */
+  /** Delay before a supervisor restarts a postmaster that exited. */
   restartSeconds?: number
 }
 
 export interface PairSite {
   readonly name: string
   readonly dir: string
-  /** What stands under failoverGroups.<group>.sites.<name>. */
+  /** The entry for `failoverGroups.<group>.sites.<name>` in holdfast.yaml. */
   readonly config: SiteConfig
   readonly logFile: string
   readonly supervisorPid: number
   connection(db?: string): string
   query(sql: string, db?: string): Promise<Row[]>
-  /** A command to its supervisor, without a process in between. */
+  /** Sends a command directly to the socket of the site's supervisor. */
   supervise(verb: Verb): Promise<Answer>
 }
 
@@ -59,6 +59,7 @@ export interface Pair {
   destroy(): Promise<void>
 }
 
+/** Creates and starts both sites. Resolves once the standby streams from the primary. */
 export async function createPair(options: PairOptions = {}): Promise<Pair> {
   const dir = options.dir ?? (await reachableFolder('holdfast-pair-'))
   const addresses = { east: '127.0.0.2', west: '127.0.0.3' }
@@ -105,7 +106,9 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
   }
 }
 
-/** The role that streams and rewinds, with no more than it needs, and the slot of the standby. */
+/**
+ * Returns SQL that creates the standby's replication slot, and the role `repl` with the minimum privileges for streaming and `pg_rewind`.
+ */
 export function replicationRole(slot: string): string {
   const functions = [
     'pg_ls_dir(text, boolean, boolean)',
@@ -171,14 +174,14 @@ async function superviseSite(name: string, dir: string, address: string, port: n
   }
 }
 
-/** Backends outlive a postmaster that was killed, and so does its shared memory. */
+/** Removes the backends and the shared memory segment that outlive a killed postmaster. */
 async function clearAway(dataDir: string): Promise<void> {
   const segment = (await readPidFile({ dataDir }))?.segment
   await stopProcessesIn(dataDir, 2_000)
   if (segment) await removeSegment(segment)
 }
 
-/** Resolves when a standby streams from the site. */
+/** Waits up to a minute until a standby streams from the site. */
 export async function awaitStreaming(site: PairSite): Promise<void> {
   await until(
     async () => {

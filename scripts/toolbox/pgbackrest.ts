@@ -1,4 +1,4 @@
-/** pgBackRest configurations for clusters of the toolbox: secrets stand in a file of 0640, never in argv. */
+/** Configures pgBackRest for toolbox clusters. Secrets are stored in a file with mode 0640, never in command-line arguments. */
 import { chmod, chown, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
@@ -20,18 +20,18 @@ export type BackrestRepo =
     }
 
 export interface BackrestOptions {
-  /** Folder for the configuration, locks and logs; made if it is not there. */
+  /** Directory for the configuration, locks and logs. Created if it is missing. */
   dir: string
   stanza: string
   pg: { path: string; port: number; socketDir: string }
   repo: BackrestRepo
-  /** Encrypts the repository. */
+  /** If set, the repository is encrypted with this passphrase. */
   cipherPass?: string
-  /** More lines of the global section, like `{ 'process-max': '2' }`. */
+  /** Additional settings for the global section, like `{ 'process-max': '2' }`. */
   settings?: Record<string, string>
 }
 
-/** Writes the configuration, and makes its folders; resolves to the file's path. */
+/** Writes pgbackrest.conf and creates the directories that it names. Returns the file's path. */
 export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass, settings }: BackrestOptions): Promise<string> {
   await mkdir(dir, { recursive: true })
   await chmod(dir, 0o755)
@@ -42,7 +42,7 @@ export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass,
     ...repoLines(repo),
     ...folders,
     ...(cipherPass ? { 'repo1-cipher-type': 'aes-256-cbc', 'repo1-cipher-pass': cipherPass } : {}),
-    // Only Holdfast expires. The high counts also silence the warning about an unbounded repository.
+    // Only Holdfast expires backups. The high retention count also silences the warning about an unbounded repository.
     'expire-auto': 'n',
     'repo1-retention-full': '9999999',
     'start-fast': 'y',
@@ -64,7 +64,7 @@ export function archiveCommand(configFile: string, stanza: string): string {
   return `${findProgram('pgbackrest')} --config=${configFile} --stanza=${stanza} archive-push %p`
 }
 
-/** Makes the stanza in the repository; its cluster runs. May be called twice. */
+/** Creates the stanza in the repository. The cluster must be running. Idempotent. */
 export async function createStanza(configFile: string, stanza: string): Promise<void> {
   await run({
     program: findProgram('pgbackrest'),
@@ -77,7 +77,7 @@ export async function createStanza(configFile: string, stanza: string): Promise<
 function repoLines(repo: BackrestRepo): Record<string, string> {
   if (repo.type === 'posix') return { 'repo1-type': 'posix', 'repo1-path': repo.path }
   const url = new URL(repo.endpoint)
-  // pgBackRest finds names in a certificate, and no addresses.
+  // pgBackRest matches a certificate against host names, but not against IP addresses.
   const host = url.hostname === '127.0.0.1' ? 'localhost' : url.hostname
   return {
     'repo1-type': 's3',

@@ -1,4 +1,4 @@
-/** Ports for servers that are started here: below the range the kernel gives to outgoing connections. */
+/** Allocates ports for local servers, below the kernel's ephemeral port range. */
 import { createSocket } from 'node:dgram'
 import { createServer, type Server } from 'node:net'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -8,15 +8,19 @@ const SLICES = 96
 const SLICE = 125
 const ALL = SLICES * SLICE
 
-// Test files run in processes of their own with neighbouring pids: each starts in a slice that its neighbours do not use.
+// Test files run in separate processes with adjacent PIDs. Each starts in a different slice of the range to avoid collisions.
 let next = (process.pid % SLICES) * SLICE
 
-/** A port that nobody listens on at the address, given to nobody else while this process lives: its server may be stopped for a while. */
+/**
+ * Returns a free port and reserves it for the lifetime of this process, so that a server can be stopped and restarted on it.
+ *
+ * @throws NOT_FOUND if no port is free or the address cannot be bound.
+ */
 export function freePort(address = '127.0.0.1'): Promise<number> {
   return freePortOn([address])
 }
 
-/** One port that is free, for TCP and UDP, on every address. */
+/** Like `freePort`, but the port is free for TCP and UDP on all of the addresses. */
 export async function freePortOn(addresses: readonly string[]): Promise<number> {
   for (let tries = 0; tries < ALL; tries++) {
     const port = FIRST + (next++ % ALL)
@@ -30,8 +34,8 @@ export async function freePortOn(addresses: readonly string[]): Promise<number> 
 const reserved: Server[] = []
 
 /**
- * False where another process, or this one, has it. Noted by a socket with a name that is no file, which the kernel forgets
- * with the process that has it.
+ * Reserves a port among toolbox processes. Returns false if this or another process has already reserved it.
+ * The reservation is an abstract Unix socket, which the kernel releases when the process exits.
  */
 export function reservePort(port: number): Promise<boolean> {
   if (process.platform !== 'linux') return Promise.resolve(true)
@@ -70,7 +74,7 @@ function udpFree(port: number, address: string): Promise<boolean> {
   })
 }
 
-/** A port in use is an answer; an address that no port can be had on is not. */
+/** Resolves to false if the port is in use. Rejects on any other error, which means that the address is unusable. */
 function refused(error: NodeJS.ErrnoException, address: string, resolve: (free: boolean) => void, reject: (error: Error) => void): void {
   const next = 'check that the address exists on this machine: ip address show'
   if (error.code === 'EADDRINUSE') resolve(false)

@@ -13,7 +13,7 @@ export const TEMPLATES_VARIABLE = 'HOLDFAST_PG_TEMPLATES'
 const WAL_SYSTEM_ID_OFFSET = 24
 
 /**
- * Fills the empty directory `dataDir` with a new cluster. Like initdb, it gives every cluster its own system identifier.
+ * Fills the empty directory `dataDir` with a new cluster. Like initdb, it assigns every cluster its own system identifier.
  *
  * @param variant - Everything that changes the result of initdb: the program's path and its options.
  * @param initdb - Runs initdb in the given directory. Called once per variant, or every time outside a test run.

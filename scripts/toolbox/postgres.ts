@@ -1,4 +1,4 @@
-/** Real PostgreSQL clusters on loopback, for tests and the quickstart: each in a folder of its own, stopped by pid. */
+/** Runs local PostgreSQL clusters for the tests and the quickstart. Each has its own directory and is stopped by PID. */
 import { appendFile, chmod, chown, mkdir, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { realpathSync } from 'node:fs'
 import { tmpdir } from 'node:os'
@@ -14,13 +14,22 @@ import { initDataDir } from './postgres-template.ts'
 import { POSTGRES_BIN, POSTGRES_PACKAGE } from './programs.ts'
 
 export { POSTGRES_BIN }
-/** PostgreSQL refuses to run as root: then its programs run as this user. Undefined means as ourselves. */
+/**
+ * The OS user for PostgreSQL programs: `postgres` if this process is root, because PostgreSQL refuses to run as root. Undefined means the
+ * current user.
+ */
 export const OS_USER = process.getuid?.() === 0 ? 'postgres' : undefined
 
-/** The versions beside the machine's own: each with all of its programs, in the cache. `lookUp('postgres-17')` tells whether it is there. */
+/**
+ * Versions that the toolbox can install in addition to the system's. `lookUpProgram('postgres-17')` shows whether a version is installed.
+ */
 export type PostgresVersion = '15-security' | 14 | 16 | 17 | 18 | 19
 
-/** Folder of a version's programs. Throws TOOL_MISSING, naming the command that installs it. */
+/**
+ * Returns the program directory of a version, by default the system's.
+ *
+ * @throws TOOL_MISSING if the requested version is not installed.
+ */
 export function postgresBin(version?: PostgresVersion): string {
   return version === undefined ? POSTGRES_BIN : dirname(realpathSync(findProgram(`postgres-${version}`)))
 }
@@ -29,19 +38,19 @@ export type StopMode = 'smart' | 'fast' | 'immediate'
 export type Row = Record<string, unknown>
 
 export interface ClusterOptions {
-  /** The machine's own by default. */
+  /** Defaults to the system's version. */
   version?: PostgresVersion
-  /** Folder that holds data, sockets and log; a temporary one by default. */
+  /** Directory for the data, sockets and log. Defaults to a temporary directory. */
   dir?: string
   address?: string
   port?: number
-  /** Lines of postgresql.conf, over the defaults: `{ archive_mode: 'on', archive_command: '…', fsync: 'on' }`. */
+  /** postgresql.conf settings that override the defaults, like `{ archive_mode: 'on', fsync: 'on' }`. */
   settings?: Record<string, string>
-  /** For initdb, like `--wal-segsize=64`. */
+  /** Additional initdb arguments, like `--wal-segsize=64`. */
   initdb?: string[]
-  /** A database to create; `postgres` is always there. */
+  /** A database to create in addition to `postgres`. */
   dbname?: string
-  /** False leaves the cluster initialised and down. */
+  /** If false, the cluster is initialized but not started. */
   start?: boolean
 }
 
@@ -54,30 +63,30 @@ export interface Cluster {
   readonly user: string
   readonly socketDir: string
   readonly logFile: string
-  /** Pid of the postmaster while it runs as our child. */
+  /** PID of the postmaster while it runs as a child of this process. */
   readonly pid: number | undefined
-  /** libpq key=value words, without a secret. */
+  /** Returns a libpq key=value connection string, which contains no password. */
   connection(db?: string): string
   query(sql: string, db?: string): Promise<Row[]>
   start(): Promise<void>
   stop(mode?: StopMode): Promise<void>
-  /** A copy of the running cluster in `target`, which the postgres user owns. */
+  /** Copies the running cluster into `target` with `pg_basebackup`. The copy is owned by `OS_USER`. */
   basebackupTo(target: string, args?: string[]): Promise<void>
-  /** Stops it and removes its folder. May be called twice. */
+  /** Stops the cluster and removes its directory. Idempotent. */
   destroy(): Promise<void>
 }
 
-/** A PostgreSQL program, run as the user that may run it. */
+/** Returns the command for a PostgreSQL program, to be run as `OS_USER`. */
 export function postgresCommand(program: string, args: string[], env: Record<string, string> = {}, binDir = POSTGRES_BIN): Command {
   return { program: join(binDir, program), args, env, cwd: '/', user: OS_USER }
 }
 
-/** The postmaster as a direct child that is told to stop when its parent dies. */
+/** Returns the command that runs the postmaster as a direct child. It receives SIGINT when its parent dies. */
 export function postmasterCommand(dataDir: string, binDir = POSTGRES_BIN, user = OS_USER): Command {
   return { program: 'setpriv', args: ['--pdeathsig', 'INT', join(binDir, 'postgres'), '-D', dataDir], cwd: '/', user }
 }
 
-/** Owner ids of the postgres user, or undefined where we run as ourselves. */
+/** Returns the UID and GID of `OS_USER`, or undefined if PostgreSQL runs as the current user. */
 async function ownerIds(): Promise<{ uid: number; gid: number } | undefined> {
   if (OS_USER === undefined) return undefined
   const line = (await readFile('/etc/passwd', 'utf8')).split('\n').find((entry) => entry.startsWith(`${OS_USER}:`))
@@ -86,7 +95,7 @@ async function ownerIds(): Promise<{ uid: number; gid: number } | undefined> {
   return { uid: Number(uid), gid: Number(gid) }
 }
 
-/** A folder that only the postgres user may enter. */
+/** Creates a directory owned by `OS_USER`, and returns its path. */
 export async function postgresFolder(path: string, mode = 0o700): Promise<string> {
   await mkdir(path, { recursive: true })
   await chmod(path, mode)
@@ -95,7 +104,7 @@ export async function postgresFolder(path: string, mode = 0o700): Promise<string
   return path
 }
 
-/** A temporary folder whose parents the postgres user can pass. */
+/** Creates a temporary directory with mode 0755, so that `OS_USER` can traverse it. */
 export async function reachableFolder(prefix: string): Promise<string> {
   const dir = await mkdtemp(join(tmpdir(), prefix))
   await chmod(dir, 0o755)
@@ -120,14 +129,14 @@ const DEFAULTS = {
   timezone: 'UTC',
 }
 
-/** Lines for postgresql.conf; the last of a name wins. */
+/** Formats settings as postgresql.conf lines. They can be appended, because the last occurrence of a name wins. */
 export function settingsLines(settings: Record<string, string>): string {
   return Object.entries(settings)
     .map(([key, value]) => `${key} = '${value.replaceAll("'", "''")}'\n`)
     .join('')
 }
 
-/** Runs statements in a session of their own and gives the rows of the last. */
+/** Runs SQL statements in a new session, and returns the rows of the last statement. */
 export async function queryOnce(connection: { host: string; port: number; user: string; database: string }, sql: string): Promise<Row[]> {
   const client = new pg.Client({ ...connection, connectionTimeoutMillis: 10_000 })
   client.on('error', () => {})
@@ -141,7 +150,7 @@ export async function queryOnce(connection: { host: string; port: number; user: 
   }
 }
 
-/** Initialises a cluster with trust on loopback and checksums on; started unless told otherwise. */
+/** Initializes a cluster with data checksums and trust authentication on loopback. Starts it unless `options.start` is false. */
 export async function createCluster(options: ClusterOptions = {}): Promise<Cluster> {
   const binDir = postgresBin(options.version)
   const dir = options.dir ?? (await reachableFolder('holdfast-pg-'))
@@ -184,7 +193,10 @@ interface Place {
   binDir?: string
 }
 
-/** A cluster whose folder is already there: `data` and `socket` in `dir`, configured for the address and port. */
+/**
+ * Returns a handle for an existing cluster without starting it. `dir` must contain `data` and `socket`, configured for the address and
+ * port.
+ */
 export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Place): Cluster {
   const dataDir = join(dir, 'data')
   const socketDir = join(dir, 'socket')
@@ -247,7 +259,7 @@ export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Place
   }
 }
 
-/** The last lines of a log, for messages. */
+/** Returns the last lines of a log file for error messages, or an empty string if it is unreadable. */
 export async function logTail(file: string, lines = 8): Promise<string> {
   const text = await readFile(file, 'utf8').catch(() => '')
   return text.trimEnd().split('\n').slice(-lines).join('\n')

@@ -1,20 +1,20 @@
-/** What the project starts that is not Node: each program, and what brings it to a machine. */
+/** The list of external programs that the project runs, and the origin of each. */
 import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
 import { OPTIONAL_READY, PAIR_READY, type Ready } from './ready-programs.ts'
 
-/** The PostgreSQL of each Debian release. */
+/** The PostgreSQL major version of each Debian release. */
 const POSTGRES_OF: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
 const RELEASE = existsSync('/etc/os-release') ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1] : undefined
 const POSTGRES = POSTGRES_OF[RELEASE ?? ''] ?? 15
 
-/** One version of all of PostgreSQL's programs, not the wrappers on PATH that choose one by cluster. */
+/** The programs of a single PostgreSQL version. The wrappers on PATH would select a version by cluster. */
 export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES}/bin`
 export const POSTGRES_PACKAGE = `postgresql-${POSTGRES}`
 
-/** What a PostgreSQL pair, its repository, its name server and Temporal need: Debian package to the programs of it that are used here. */
+/** Debian packages, and the programs used from each, for two PostgreSQL sites, their repository and their name server. */
 const PAIR_DEBIAN = {
   [POSTGRES_PACKAGE]: [
     'initdb',
@@ -45,7 +45,7 @@ const PAIR_DEBIAN = {
   openssl: ['openssl'],
 } as const
 
-/** The same for the engines beside PostgreSQL, and for repositories on other hosts. */
+/** Debian packages for the other engines, for SSH repositories and for further tests. */
 const ENGINES_DEBIAN = {
   [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
   'redis-server': ['redis-server'],
@@ -57,26 +57,26 @@ const ENGINES_DEBIAN = {
   'openssh-server': ['sshd'],
   // The page is tested in a real browser.
   chromium: ['chromium'],
-  // Alertmanager opens a template at the place where its package puts it.
+  // Installed as a system package, because Alertmanager loads a template from the package's fixed path.
   prometheus: ['prometheus', 'promtool'],
   'prometheus-alertmanager': ['prometheus-alertmanager'],
 } as const
 
-/** The same, from a newer Debian release: name to the release, its package and the program's path there. */
+/** Programs from a newer Debian release. Maps each name to the release, the package and the path in the package. */
 const ENGINES_RELEASES = {
   'nats-server': ['forky', 'nats-server', 'usr/sbin/nats-server'],
 } as const
 
-/** Servers of other versions than the machine's own. */
+/** Other versions of the system's programs, and Valkey. */
 const OPTIONAL_RELEASES = {
-  // Security updates only: a minor release that a machine may not have yet.
+  // The newest minor release from the security updates, which the system may not have yet.
   'postgres-15-security': ['bookworm-security', 'postgresql-15', 'usr/lib/postgresql/15/bin/postgres'],
   'postgres-17': ['trixie', 'postgresql-17', 'usr/lib/postgresql/17/bin/postgres'],
   'postgres-18': ['forky', 'postgresql-18', 'usr/lib/postgresql/18/bin/postgres'],
   'pgbackrest-newest': ['forky', 'pgbackrest', 'usr/bin/pgbackrest'],
-  // It has post-quantum keys.
+  // Supports post-quantum keys.
   'age-1.3': ['forky', 'age', 'usr/bin/age'],
-  // Its checkpoints from a secondary instance omit the WAL, unlike those of 7.8.
+  // Unlike in 7.8, its checkpoints from a secondary instance omit the WAL.
   'ldb-9': ['trixie', 'rocksdb-tools', 'usr/bin/ldb'],
   'valkey-8': ['trixie', 'valkey-server', 'usr/bin/valkey-server'],
   'valkey-server': ['forky', 'valkey-server', 'usr/bin/valkey-server'],
@@ -84,7 +84,7 @@ const OPTIONAL_RELEASES = {
   'valkey-check-rdb': ['forky', 'valkey-server', 'usr/bin/valkey-check-rdb'],
 } as const
 
-/** Stands for a Debian release. */
+/** Used in place of a Debian release name for packages from conda-forge. */
 export const CONDA = 'conda-forge'
 
 /** Versions that only `npm run matrix` needs. */
@@ -94,7 +94,7 @@ const MATRIX_RELEASES = {
   'postgres-19': ['experimental', 'postgresql-19', 'usr/lib/postgresql/19/bin/postgres'],
 } as const
 
-/** Holds FalkorDB's server. */
+/** The PyPI wheel that contains the FalkorDB server. */
 export const FALKORDB_WHEEL = 'falkordblite==0.10.0'
 
 export interface FromRelease {
@@ -106,13 +106,13 @@ export interface FromRelease {
 
 export interface Program {
   name: string
-  /** Where it comes from: a Debian package, the project itself, a package of Python's registry, or another Debian release. */
+  /** The program's origin: a Debian package, a pinned download, a PyPI wheel, or another Debian release. */
   from: { debian: string } | { ready: Ready } | { wheel: string } | FromRelease
-  /** The command a person types to have it. */
+  /** The command that installs the program, for error messages. */
   install: string
 }
 
-/** Enough for the quickstart, the benchmarks and the crash harness. */
+/** The programs that the quickstart and the benchmarks need. */
 export const PAIR: readonly Program[] = [...debian(PAIR_DEBIAN), ...ready(PAIR_READY)]
 
 const FALKORDB: readonly Program[] = ['falkordb-redis-server', 'falkordb-check-rdb'].map((name) => ({
@@ -121,17 +121,17 @@ const FALKORDB: readonly Program[] = ['falkordb-redis-server', 'falkordb-check-r
   install: `npm run toolbox -- ${name}`,
 }))
 
-/** What the drivers of other engines are tested on. */
+/** The programs for testing the drivers of other engines. */
 export const ENGINES: readonly Program[] = [...debian(ENGINES_DEBIAN), ...released(ENGINES_RELEASES), ...FALKORDB]
 
 const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
 
-/** The programs that `npm test` needs, apart from a Vault server. All are available ready built. */
+/** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
 export const FAST_SUITE: readonly Program[] = [...PAIR, ...ENGINES].filter(
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )
 
-/** What tests use where it can be had: another S3 server, other versions and other engines. */
+/** Programs that tests use if they can be installed: other S3 servers, other versions and other engines. */
 export const OPTIONAL: readonly Program[] = [...ready(OPTIONAL_READY), ...released(OPTIONAL_RELEASES)]
 
 /** Every program of the toolbox. */
@@ -155,17 +155,17 @@ function released(programs: Readonly<Record<string, readonly [release: string, p
   }))
 }
 
-/** Folder that keeps what is built or downloaded; outside the tree, shared by all clones of one user. */
+/** Returns the directory for downloaded and built programs. It is outside the project, and shared by all checkouts of a user. */
 export function cacheDir(): string {
   return process.env.HOLDFAST_CACHE || join(homedir(), '.cache', 'holdfast')
 }
 
-/** Programs of the cache. */
+/** Returns the directory with links to the cached programs. */
 export function cacheBin(): string {
   return join(cacheDir(), 'bin')
 }
 
-/** Where a program that comes ready built is kept: one that came from elsewhere than is wanted now is not found there. */
+/** Returns the directory of a pinned program. Its name is a hash of the pins, so changing a pin triggers a new installation. */
 export function pinnedBin(from: Ready): string {
   return join(cacheBin(), createHash('sha256').update(JSON.stringify(from)).digest('hex').slice(0, 12))
 }

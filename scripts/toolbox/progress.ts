@@ -1,9 +1,9 @@
-/** Progress lines for whoever waits. */
+/** Progress messages for slow installation steps. */
 import type { Progress } from './ensure.ts'
 
 const EVERY_MS = 10_000
 
-/** Does the work, with a line when it begins, one for every ten seconds of it, and one when it ended. */
+/** Runs `work`, and reports progress at the start, every ten seconds and on success. */
 export async function whileTelling<T>(progress: Progress, what: string, work: () => Promise<T>): Promise<T> {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)

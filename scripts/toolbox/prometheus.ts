@@ -1,4 +1,4 @@
-/** Prometheus and its Alertmanager, each on loopback: what scrapes Holdfast and tells people. */
+/** Starts a local Prometheus and Alertmanager, to test Holdfast's metrics and alerts. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { stringify } from 'yaml'
@@ -10,7 +10,7 @@ export interface MonitoringServer extends Server {
   url: string
 }
 
-/** Starts Prometheus with this configuration; it looks at all each second. */
+/** Starts Prometheus with this configuration. By default it scrapes and evaluates rules every second. */
 export function startPrometheus(config: object): Promise<MonitoringServer> {
   const global = { scrape_interval: '1s', evaluation_interval: '1s' }
   return start('prometheus', { global, ...config }, (file, dir, address) => [
@@ -18,13 +18,13 @@ export function startPrometheus(config: object): Promise<MonitoringServer> {
   ])
 }
 
-/** Starts an Alertmanager that tells the address of each alert at once. */
+/** Starts an Alertmanager that posts each alert to `webhook` immediately. */
 export function startAlertmanager(webhook: string): Promise<MonitoringServer> {
   const route = { receiver: 'webhook', group_by: ['...'], group_wait: '0s' }
   const config = { route, receivers: [{ name: 'webhook', webhook_configs: [{ url: webhook }] }] }
   return start('prometheus-alertmanager', config, (file, dir, address) => [
     ...[`--config.file=${file}`, `--storage.path=${join(dir, 'data')}`, `--web.listen-address=${address}`],
-    // It is one of its own, and looks for no others.
+    // An empty address disables clustering.
     '--cluster.listen-address=',
   ])
 }

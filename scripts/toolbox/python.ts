@@ -1,16 +1,20 @@
-/** Packages of Python's registry, each in a folder of its own: nothing is added to the machine's Python. */
+/** Installs PyPI packages into separate directories, outside the system's Python environment. */
 import { rm } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
 import { installDebian, mayInstallDebian } from './debian.ts'
 
-/** Has pip install what the arguments say into the folder. Leaves no folder where that fails. */
+/**
+ * Runs `pip install` with `args` into `folder`.
+ *
+ * @throws TOOL_MISSING if the installation fails. The directory is then removed.
+ */
 export async function installPython(what: string, folder: string, args: readonly string[], signal?: AbortSignal): Promise<void> {
-  // A run that was killed left its own, which pip would not write over.
+  // Remove the leftovers of a killed run, which pip would not overwrite.
   await rm(folder, { recursive: true, force: true })
   const quiet = ['--quiet', '--disable-pip-version-check', '--root-user-action', 'ignore']
   try {
-    // Debian's Python comes without it.
+    // Debian's Python does not include pip.
     if (!(await hasPip(signal)) && mayInstallDebian()) await installDebian(['python3-pip'], () => {}, signal)
     await run({ program: 'python3', args: ['-m', 'pip', 'install', ...quiet, '--target', folder, ...args] }, { signal, timeoutMs: 900_000 })
   } catch (error) {

@@ -1,18 +1,18 @@
-/** Programs that are not Debian's: where each comes ready built. */
+/** Download locations and checksums of the programs that do not come from Debian. */
 
-/** The ways to one program, in the order in which they are tried. What comes ready built is pinned by its SHA-256. */
+/** The origins of one program, in the order in which they are tried. Prebuilt binaries are pinned by SHA-256. */
 export interface Ready {
-  /** The project's own archive, for x86-64. */
+  /** The upstream release archive for x86-64. */
   release?: { url: string; sha256: string }
-  /** A package of conda-forge, for x86-64: "name==version". */
+  /** A conda-forge package for x86-64, as "name==version". */
   conda?: { name: string; sha256: string }
-  /** A module that Go builds. */
+  /** A Go module to build from source. */
   go?: string
-  /** Another person's package on Python's registry, with a digest for each processor. For what nobody else builds. */
+  /** A third-party PyPI wheel, with one checksum per architecture. The last resort if no other build is available. */
   wheel?: { name: string; sha256: readonly string[] }
 }
 
-/** What the quickstart needs. */
+/** The programs that the quickstart needs. */
 export const PAIR_READY = {
   temporal: {
     release: {
@@ -31,9 +31,9 @@ export const PAIR_READY = {
   },
 } satisfies Record<string, Ready>
 
-/** What some tests are for, and the others do without. */
+/** Programs that only some tests need. */
 export const OPTIONAL_READY = {
-  // An S3 server that lists in byte order and is up at once. No registry carries it ready built, so that `weed` is the one needed.
+  // An S3 server that lists in byte order and starts quickly. No registry has a prebuilt binary, so `weed` is the required server instead.
   versitygw: {
     release: {
       url: 'https://github.com/versity/versitygw/releases/download/v1.8.0/versitygw_v1.8.0_Linux_x86_64.tar.gz',

@@ -1,4 +1,4 @@
-/** A Redis server of one's own, on loopback. */
+/** Starts a local Redis server. */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
@@ -7,24 +7,24 @@ import { freePort } from './ports.ts'
 import { type Server, serverFolder, startServer } from './server.ts'
 
 export interface RedisOptions {
-  /** Keeps configuration, log, RDB and append-only files; a temporary folder that stop() removes by default. */
+  /** Directory for the configuration, log, RDB and append-only files. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   port?: number
-  /** Asked of every client; none by default. */
+  /** Password that clients must present. By default the server requires no authentication. */
   password?: string
   appendonly?: boolean
-  /** Further settings, as its command line has them: `['--repl-diskless-sync-delay', '0']`. They win over all others. */
+  /** Additional command-line settings, like `['--repl-diskless-sync-delay', '0']`. They override all other settings. */
   args?: readonly string[]
 }
 
 export interface RedisServer extends Server {
   port: number
   dir: string
-  /** With the password, where there is one. */
+  /** Includes the password, if any. */
   url: string
 }
 
-/** Starts the server; resolves once it has loaded its data and answers. Its configuration is written anew at each start. */
+/** Starts the server, and resolves once it has loaded its data and responds. Rewrites the configuration file on every start. */
 export function startRedis(options: RedisOptions = {}): Promise<RedisServer> {
   return serveRedis({ name: 'Redis', program: findProgram('redis-server'), before: [], settings: [] }, options)
 }
@@ -32,18 +32,18 @@ export function startRedis(options: RedisOptions = {}): Promise<RedisServer> {
 export interface RedisProgram {
   name: string
   program: string
-  /** Arguments that come before the configuration's path. */
+  /** Arguments that precede the path of the configuration file. */
   before: readonly string[]
-  /** Lines of the configuration. */
+  /** Lines for the configuration file. */
   settings: readonly string[]
 }
 
-/** The same for any program that is a Redis server. */
+/** Like `startRedis`, for any Redis-compatible server program. */
 export async function serveRedis({ name, program, before, settings }: RedisProgram, options: RedisOptions): Promise<RedisServer> {
   const port = options.port ?? (await freePort())
   const { dir, remove } = await serverFolder(options.dir, 'holdfast-redis-')
   const configFile = join(dir, 'redis.conf')
-  // In a file: an argument can be read by every user of the machine, and a password may be among the settings.
+  // The settings go into a file, because they may include a password and all users of the machine can read command-line arguments.
   await writeFile(configFile, [...settings, ...configuration(options, dir, port)].join('\n'), { mode: 0o600 })
   await chmod(configFile, 0o600)
   const server = await startServer({
@@ -68,7 +68,7 @@ function configuration({ password, appendonly }: RedisOptions, dir: string, port
   ]
 }
 
-/** True once this very process has loaded its data. */
+/** Returns true if the server on the port is the process `pid` and has loaded its data. */
 async function answers(pid: number, port: number, password: string | undefined): Promise<boolean> {
   const env = password ? { REDISCLI_AUTH: password } : undefined
   const command = { program: findProgram('redis-cli'), args: ['-h', '127.0.0.1', '-p', String(port), 'info'], env }

@@ -1,6 +1,8 @@
 /**
- * Servers of other versions than the machine's own, for tests against them: from other Debian releases, each in a folder of
- * the cache and bound to the libraries of its release, or from conda-forge. They run like any other program; nothing is installed.
+ * Fetches other versions of servers for tests, from other Debian releases or conda-forge.
+ *
+ * Each Debian package is unpacked into its own cache directory and patched to use the libraries of its release. Nothing is installed on the
+ * system.
  */
 import { existsSync } from 'node:fs'
 import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink } from 'node:fs/promises'
@@ -17,18 +19,21 @@ const PATCHELF = 'usr/bin/patchelf'
 const ELF = Buffer.from('\x7fELF')
 type Wanted = Program & { from: FromRelease }
 
-/** True where this machine can unpack Debian's packages. */
+/** Returns true if this machine can unpack Debian packages. */
 export function mayUnpackDebian(): boolean {
   return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUp(name))
 }
 
-/** The user postgres must reach its programs, which it could not in root's home. */
+/** Returns a package's directory. For root it is in /var/cache, because the user `postgres` cannot access root's home directory. */
 function folderOf({ release, package: name }: FromRelease): string {
   const cache = process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir()
   return join(cache, 'debian', release, name)
 }
 
-/** Puts the programs into the cache, each package whole or not at all. Under the toolbox's lock. */
+/**
+ * Installs the programs that come from another release into the cache. Each Debian package is installed atomically. The caller must hold
+ * the toolbox lock.
+ */
 export async function installFromReleases(programs: readonly Program[], progress: Progress, signal?: AbortSignal): Promise<void> {
   const all = programs.filter((program): program is Wanted => 'release' in program.from)
   await mkdir(cacheBin(), { recursive: true })
@@ -53,13 +58,13 @@ async function link(program: string, from: FromRelease): Promise<void> {
 
 async function installFromRelease(name: string, programs: readonly Wanted[], signal: AbortSignal | undefined): Promise<void> {
   const state = join(cacheDir(), 'apt')
-  // A run that was killed left its own.
+  // Remove the leftovers of a killed run.
   await rm(state, { recursive: true, force: true })
   const release = await openRelease(name, state, signal)
   try {
     for (const { name: program, from } of programs) {
       const folder = folderOf(from)
-      // The folder appears by its renaming: if it is there, it is whole.
+      // The directory is created by a rename, so it is complete if it exists.
       if (!existsSync(folder)) await unpackWhole(release, from, folder, signal)
       await link(program, from)
     }
@@ -75,7 +80,7 @@ async function unpackWhole(release: Release, from: FromRelease, folder: string, 
     await mkdir(aside, { recursive: true })
     await release.unpack(await release.needs(from.package, 'patchelf'), aside)
     await chmod(aside, 0o755)
-    // PostgreSQL does without JIT compilation only where its module is missing, and the LLVM for it has 150 MB.
+    // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
     for (const module of await find(aside, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(aside, module))
     await bindToLibraries(aside, folder, dirname(from.path), signal)
     await rm(join(aside, PATCHELF))
@@ -85,7 +90,10 @@ async function unpackWhole(release: Release, from: FromRelease, folder: string, 
   }
 }
 
-/** Names the release's own loader and libraries in the programs of one folder, as they will be found once `root` is at `target`. */
+/**
+ * Patches the binaries in the subdirectory `programs` to use the release's loader and libraries, with the paths that apply once `root` is
+ * renamed to `target`.
+ */
 async function bindToLibraries(root: string, target: string, programs: string, signal: AbortSignal | undefined): Promise<void> {
   const [loader = ''] = await find(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')
   const libraries = await find(root, '{usr/lib,lib}/*-linux-gnu')
@@ -102,7 +110,7 @@ async function find(root: string, pattern: string): Promise<string[]> {
   return found
 }
 
-/** Scripts and links load no libraries, and patchelf cannot change itself. */
+/** Returns the ELF files in a directory, except for patchelf, which cannot patch itself. */
 async function binariesIn(folder: string): Promise<string[]> {
   const entries = await readdir(folder, { withFileTypes: true })
   const files = entries.filter((entry) => entry.isFile() && entry.name !== 'patchelf').map(({ name }) => join(folder, name))

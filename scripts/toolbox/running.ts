@@ -1,4 +1,4 @@
-/** Whether a process is there: of what a run left, only what nobody uses any more is removed. */
+/** Checks whether a process exists, so that cleanup removes only the files of runs that have ended. */
 
 export function isRunning(pid: number): boolean {
   try {

@@ -1,4 +1,4 @@
-/** An S3 server of one's own on loopback, over TLS with a CA of its own: versitygw where it is there, else SeaweedFS. */
+/** Starts a local S3 server with TLS and a private CA: versitygw if it is installed, otherwise SeaweedFS. */
 import { randomBytes } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { chmod, mkdir } from 'node:fs/promises'
@@ -16,14 +16,14 @@ import { type Server, serverFolder, startServer } from './server.ts'
 const HEALTH = '/healthz'
 
 export interface S3Options {
-  /** `weed` is SeaweedFS. By default versitygw where it is there. */
+  /** `weed` is SeaweedFS. Defaults to versitygw if it is installed. */
   program?: 'versitygw' | 'weed'
-  /** Keeps objects and certificates there and leaves them at stop; without it a temporary folder is used and removed. */
+  /** Directory for objects and certificates, kept after `stop()`. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   /** True by default. */
   tls?: boolean
   port?: number
-  /** Given again at a second start on the same folder; made up by default. */
+  /** Random by default. Pass the previous credentials to restart a server on the same directory. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
   /** The credentials may only read and list. Only with `program: 'weed'`. */
   isReadOnly?: boolean
@@ -33,17 +33,21 @@ export interface S3Server extends Server {
   dir: string
   port: number
   endpoint: string
-  /** PEM of the authority that signed the certificate; undefined without TLS. */
+  /** Path of the CA certificate in PEM format. Undefined without TLS. */
   caFile: string | undefined
   accessKeyId: string
   secretAccessKey: string
-  /** Creates the bucket; with objectLock it keeps versions and can hold retention. One that is there is fine. */
+  /** Creates the bucket unless it exists. `objectLock` enables versioning and retention locks. */
   createBucket(name: string, options?: { objectLock?: boolean }): Promise<void>
   /** Deletes a bucket without versioning, and up to 1,000 objects in it. */
   deleteBucket(name: string): Promise<void>
 }
 
-/** Starts the server; resolves once it answers. */
+/**
+ * Starts the server, and resolves once it responds.
+ *
+ * @throws STORE_UNREACHABLE if the server exits during start-up.
+ */
 export async function startS3(options: S3Options = {}): Promise<S3Server> {
   const name = options.program ?? (lookUp('versitygw') ? 'versitygw' : 'weed')
   const program = findProgram(name)
@@ -79,12 +83,12 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
 }
 
 async function layOut(dir: string): Promise<void> {
-  // Programs that run as another user, pgBackRest first of all, read the CA below it.
+  // Programs that run as another user, such as pgBackRest, must be able to read the CA certificate.
   await chmod(dir, 0o755)
   for (const name of ['data', 'versions', 'tls']) await mkdir(join(dir, name), { recursive: true, mode: 0o755 })
 }
 
-/** The folder's certificate: made at the first start, so that clients of a second one still trust it. */
+/** Creates the certificate on the first start and reuses it afterwards, so that clients still trust a restarted server. */
 async function certificateIn(dir: string): Promise<Certificate> {
   const made = { caFile: join(dir, 'ca.pem'), certFile: join(dir, 'server.pem'), keyFile: join(dir, 'server.key') }
   return Object.values(made).every((file) => existsSync(file)) ? made : makeCertificate(dir)

@@ -1,4 +1,4 @@
-/** SeaweedFS as one S3 server: its master, volume, filer and gateway in one process, all on loopback. */
+/** Runs SeaweedFS as a local S3 server, with its master, volume server, filer and gateway in one process. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Command } from '../../src/process/command.ts'
@@ -16,10 +16,13 @@ export interface GatewayOptions {
   isReadOnly?: boolean | undefined
 }
 
-/** Without them a newer version listens on a fixed port, and makes a bucket of every misspelt name. Older ones refuse to start with them. */
+/**
+ * Without these flags, newer versions listen on a fixed port and create a bucket for every misspelled name. Older versions reject the
+ * flags.
+ */
 const NEWER = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
 
-/** Its other ports are taken anew at each start: nobody else asks them. */
+/** Writes the credentials file and returns the server command. Internal ports are allocated on every start, since no client uses them. */
 export async function seaweedCommand(program: string, options: GatewayOptions): Promise<Command> {
   const { dir, port, certificate, accessKeyId: accessKey, secretAccessKey: secretKey } = options
   const actions = options.isReadOnly ? ['Read', 'List'] : ['Admin', 'Read', 'Write', 'List', 'Tagging']

@@ -1,4 +1,4 @@
-/** What the servers of the toolbox have in common: a folder, a process that is waited for until it answers, an end that leaves nothing. */
+/** The life cycle that all toolbox servers share: create a directory, start the process, wait until it is ready, stop it and clean up. */
 import { mkdir, mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
@@ -12,28 +12,32 @@ export interface ServerOptions {
   what: string
   command: Command
   logFile: string
-  /** Asked again until it is true; the process id tells the server from another one on its port. */
+  /** Readiness probe, polled until it returns true. `pid` lets it distinguish the server from another process on the same port. */
   answers(pid: number): Promise<boolean>
-  /** Of the error where it ends instead; PROCESS_FAILED by default. */
+  /** Error code to use if the server exits during start-up. Defaults to PROCESS_FAILED. */
   code?: ErrorCode
-  /** Runs after the server ended, also where its start failed. */
+  /** Runs after the server has exited, even if it failed to start. */
   cleanUp(): Promise<void>
 }
 
 export interface Server {
   pid: number
-  /** Resolves once the server and its children are gone; may be called twice. */
+  /** Resolves once the server and its children have exited. Idempotent. */
   stop(): Promise<void>
 }
 
-/** Where a server keeps what it has: the folder that is named, which stays, or a temporary one that `remove` takes away. */
+/** Creates a server's directory: `named` if it is set, otherwise a temporary directory. `remove` deletes only a temporary directory. */
 export async function serverFolder(named: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
   const dir = named ? resolve(named) : await mkdtemp(join(tmpdir(), prefix))
   await mkdir(dir, { recursive: true })
   return { dir, remove: async () => (named ? undefined : rm(dir, { recursive: true, force: true })) }
 }
 
-/** Starts the server; resolves once it answers, and throws with the end of its log where it ends before that. */
+/**
+ * Starts the server, and waits up to 90 seconds until it is ready.
+ *
+ * @throws PROCESS_FAILED (or `code`), with the end of the log, if the server exits before it is ready.
+ */
 export async function startServer({ what, command, logFile, answers, code = 'PROCESS_FAILED', cleanUp }: ServerOptions): Promise<Server> {
   const daemon = await startDaemon(command, { logFile }).catch(async (error: unknown) => {
     await cleanUp()

@@ -1,4 +1,4 @@
-/** An SSH server of one's own: sshd on loopback, as the present user, with keys and a configuration of its own. */
+/** Starts a local sshd as the current user, with its own keys and configuration. */
 import { connect } from 'node:net'
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { userInfo } from 'node:os'
@@ -9,10 +9,10 @@ import { freePort } from './ports.ts'
 import { type Server, serverFolder, startServer } from './server.ts'
 
 export interface SshOptions {
-  /** Keeps keys, configuration and log; a temporary folder that stop() removes by default. */
+  /** Directory for the keys, configuration and log. Defaults to a temporary directory that `stop()` removes. */
   dir?: string
   port?: number
-  /** Lines of sshd_config; the first of a name wins, before those that are there already. */
+  /** Lines for sshd_config. They override the defaults, because they are written first and sshd uses the first value of a name. */
   settings?: readonly string[]
 }
 
@@ -20,21 +20,21 @@ export interface SshServer extends Server {
   host: string
   port: number
   user: string
-  /** Private key that the server lets in. */
+  /** Private key that the server accepts. */
   identityFile: string
-  /** Holds the server's key. */
+  /** Contains the server's host key. */
   knownHostsFile: string
 }
 
 const HOST = '127.0.0.1'
 
-/** Starts the server; resolves once it answers. Keys that a folder has are used again. */
+/** Starts the server, and resolves once it responds. Reuses existing keys in the directory. */
 export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   const program = findProgram('sshd')
   const { dir, remove } = await serverFolder(options.dir, 'holdfast-sshd-')
   const port = options.port ?? (await freePort())
   const { username: user } = userInfo()
-  // The unprivileged process of a server that root runs lives there; no package script has made it where no init runs.
+  // An sshd that runs as root needs this privilege separation directory, which is missing on systems without init.
   if (process.getuid?.() === 0) await mkdir('/run/sshd', { recursive: true, mode: 0o755 })
   const [hostKey, identityFile] = [join(dir, 'host_key'), join(dir, 'identity')]
   for (const file of [hostKey, identityFile]) await makeKey(file)
@@ -44,7 +44,7 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   await writeFile(configFile, [...(options.settings ?? []), ...configuration({ dir, port, user, hostKey, identityFile }), ''].join('\n'))
   const server = await startServer({
     what: `sshd on ${HOST}:${port}`,
-    // In the foreground, with messages to the log.
+    // Run in the foreground and log to stderr.
     command: { program, args: ['-D', '-e', '-f', configFile], cwd: dir },
     logFile: join(dir, 'sshd.log'),
     answers: () => greets(port),
@@ -58,7 +58,7 @@ export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   return { host: HOST, port, user, identityFile, knownHostsFile, pid: server.pid, stop }
 }
 
-/** A session outlives its server, in a process group of its own. */
+/** Returns the PIDs of the server's sessions. Each has its own process group and would outlive the server. */
 async function sessionsOf(pid: number): Promise<number[]> {
   const children = await readFile(`/proc/${pid}/task/${pid}/children`, 'utf8').catch(() => '')
   return children.split(' ').filter(Boolean).map(Number)
@@ -99,7 +99,7 @@ function configuration({ dir, port, user, hostKey, identityFile }: Settled): str
     'PasswordAuthentication no',
     'KbdInteractiveAuthentication no',
     'UsePAM no',
-    // Folders below the temporary one are open to others.
+    // sshd would otherwise reject key files below the world-writable temporary directory.
     'StrictModes no',
     'X11Forwarding no',
     'PrintMotd no',

@@ -1,4 +1,4 @@
-/** What a supervisor and those who ask it agree on. Imports little, because a fence waits for it. */
+/** The supervisor's protocol and client. It has few imports, because fencing waits for its start-up. */
 import { connect } from 'node:net'
 import { join } from 'node:path'
 
@@ -11,7 +11,9 @@ export interface Answer {
 
 export const socketOf = (dir: string): string => join(dir, 'control.sock')
 
-/** Asks the supervisor of a folder; resolves when what was asked is done or refused. */
+/**
+ * Sends a command to the supervisor of `dir`, and resolves once it has been completed or refused. Rejects if the supervisor does not reply.
+ */
 export function ask(dir: string, verb: Verb): Promise<Answer> {
   return new Promise((resolve, reject) => {
     let text = ''

@@ -1,6 +1,8 @@
 /**
- * The project's own supervisor, for machines without systemd: `node supervisor.ts <start|stop|mask|unmask|status> <dir>`
- * talks to the process that `run` left in the foreground of that folder. Imports little, because a fence waits for it.
+ * A PostgreSQL supervisor for machines without systemd.
+ *
+ * `node supervisor.ts run <dir>` runs it in the foreground, and `node supervisor.ts <start|stop|mask|unmask|status> <dir>` sends it a
+ * command. This file has few imports, because fencing waits for its start-up.
  */
 import { ask, VERBS, type Verb } from './supervisor-client.ts'
 
@@ -16,7 +18,6 @@ async function main([verb, dir]: string[]): Promise<number> {
   return answer.exitCode
 }
 
-// Not awaited at the top: keep-up.ts imports this module while main runs.
 if (import.meta.main)
   void main(process.argv.slice(2)).then((code) => {
     process.exitCode = code

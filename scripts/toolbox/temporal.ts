@@ -1,23 +1,23 @@
-/** A Temporal server of one's own: the dev server, on loopback, in memory or on a file. */
+/** Starts a local Temporal dev server, with its state in memory or in a file. */
 import { join } from 'node:path'
 import { Connection } from '@temporalio/client'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type Server, serverFolder, startServer } from './server.ts'
 
-/** Types the server knows; sqlite takes at most 10 Keyword, 3 Int and 3 KeywordList. */
+/** Search attribute types. With SQLite, the server allows at most 10 Keyword, 3 Int and 3 KeywordList attributes. */
 export type SearchAttributeType = 'Text' | 'Keyword' | 'Int' | 'Double' | 'Bool' | 'Datetime' | 'KeywordList'
 
 export interface TemporalOptions {
-  /** Keeps its state there, and finds it again; without it everything is in memory. */
+  /** Database file that keeps the state across restarts. By default the state is in memory. */
   dbFile?: string
   ip?: string
   port?: number
-  /** The web UI costs memory: only where somebody looks. */
+  /** Whether to serve the web UI. Off by default to save memory. */
   ui?: boolean
   uiPort?: number
   searchAttributes?: Readonly<Record<string, SearchAttributeType>>
-  /** Name of further settings to their JSON value. */
+  /** Additional dynamic configuration, with each value as JSON text. */
   dynamicConfig?: Readonly<Record<string, string>>
 }
 
@@ -37,7 +37,11 @@ const DYNAMIC_CONFIG = {
   'system.namespaceCacheRefreshInterval': '"1s"',
 }
 
-/** Starts the server; resolves once it serves the namespace with all search attributes. */
+/**
+ * Starts the server, and resolves once the `default` namespace and all search attributes are available.
+ *
+ * @throws TEMPORAL_UNREACHABLE if the server exits during start-up.
+ */
 export async function startTemporal(options: TemporalOptions = {}): Promise<TemporalServer> {
   const program = findProgram('temporal')
   const ip = options.ip ?? '127.0.0.1'
@@ -47,7 +51,7 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
   const address = `${ip}:${port}`
   const server = await startServer({
     what: `the Temporal server on ${address}`,
-    // Fewer garbage collections: the server is a quarter of the CPU time of the tests.
+    // Collect garbage less often, because the server accounts for a quarter of the CPU time of the tests.
     command: { program, args: await argumentsOf(options, ip, port, uiPort), env: { GOGC: '300' } },
     logFile: join(dir, 'temporal.log'),
     answers: () => serves(address, Object.keys(options.searchAttributes ?? {})),
@@ -61,7 +65,7 @@ async function argumentsOf(options: TemporalOptions, ip: string, port: number, u
   const dynamic = { ...DYNAMIC_CONFIG, ...options.dynamicConfig }
   return [
     ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--log-level', 'error'],
-    // Left alone, these two take a random port of the kernel's range, which another server of ours may have been promised.
+    // By default these two are random ephemeral ports, which may collide with the port of another server.
     ...['--http-port', String(await freePort(ip)), '--metrics-port', String(await freePort(ip))],
     ...(uiPort ? ['--ui-port', String(uiPort)] : ['--headless']),
     ...(options.dbFile ? ['--db-filename', options.dbFile] : []),
@@ -70,7 +74,7 @@ async function argumentsOf(options: TemporalOptions, ip: string, port: number, u
   ]
 }
 
-/** True once the namespace answers and knows the attributes. */
+/** Returns true if the `default` namespace exists and has the search attributes. */
 async function serves(address: string, attributes: readonly string[]): Promise<boolean> {
   let connection: Connection | undefined
   try {

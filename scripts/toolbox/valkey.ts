@@ -1,8 +1,8 @@
-/** A Valkey server of one's own, on loopback. */
+/** Starts a local Valkey server. */
 import { findProgram } from './find.ts'
 import { type RedisOptions, type RedisServer, serveRedis } from './redis.ts'
 
-/** Starts the server, which may be an older one; resolves once it has loaded its data and answers. */
+/** Starts the server, and resolves once it has loaded its data and responds. `valkey-8` selects the older version. */
 export function startValkey(options: RedisOptions = {}, program: 'valkey-server' | 'valkey-8' = 'valkey-server'): Promise<RedisServer> {
   return serveRedis({ name: 'Valkey', program: findProgram(program), before: [], settings: [] }, options)
 }

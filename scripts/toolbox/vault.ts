@@ -1,4 +1,4 @@
-/** A Vault or OpenBao server of one's own, on loopback: one node with raft storage, initialised and unsealed. */
+/** Starts a local Vault or OpenBao server: a single node with Raft storage, initialized and unsealed. */
 import { existsSync } from 'node:fs'
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -10,15 +10,18 @@ import { type Server, serverFolder, startServer } from './server.ts'
 export interface VaultOptions {
   /** `bao` is OpenBao. `vault` by default. */
   program?: 'vault' | 'bao'
-  /** Keeps storage, log and keys, and opens with them at a second start; a temporary folder that stop() removes by default. */
+  /**
+   * Directory for the storage, log and keys. A restart unseals with the stored keys. Defaults to a temporary directory that `stop()`
+   * removes.
+   */
   dir?: string
   port?: number
 }
 
 interface Keys {
-  /** The two of its three that open it. */
+  /** Two of the three key shares, which is enough to unseal. */
   unsealKeys: string[]
-  /** May do everything. */
+  /** The root token. */
   token: string
 }
 
@@ -26,7 +29,10 @@ export interface VaultServer extends Server, Keys {
   url: string
   port: number
   dir: string
-  /** Asks its API and gives the answer's body; undefined where nothing is there. Throws with the errors that it names. */
+  /**
+   * Calls the HTTP API and returns the response body, or undefined for status 404. Throws with the response text for any other error
+   * status.
+   */
   ask(method: string, path: string, body?: object): Promise<Record<string, unknown> | undefined>
 }
 
@@ -46,7 +52,7 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
     what: `Vault on ${url}`,
     command: { program, args: ['server', `-config=${configFile}`], cwd: dir },
     logFile,
-    // Its log tells it from another server on its port.
+    // The log distinguishes this server from another process on the same port.
     answers: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await health(url)) !== undefined,
     cleanUp: remove,
   })
@@ -65,12 +71,12 @@ function configuration(dir: string, url: string, port: number, clusterPort: numb
     listener: { tcp: { address: `127.0.0.1:${port}`, cluster_address: `127.0.0.1:${clusterPort}`, tls_disable: true } },
     api_addr: url,
     cluster_addr: `https://127.0.0.1:${clusterPort}`,
-    // Locked, the database file that raft maps would have to fit into memory.
+    // With mlock, the whole memory-mapped Raft database would have to fit into memory.
     disable_mlock: true,
   }
 }
 
-/** The status by which it tells its state: 200 is active. */
+/** Returns the HTTP status of the health endpoint (200 means active), or undefined if the server is unreachable. */
 function health(url: string): Promise<number | undefined> {
   return fetch(`${url}/v1/sys/health`, { signal: AbortSignal.timeout(5_000), headers: { connection: 'close' } }).then(
     ({ status }) => status,

@@ -1,22 +1,31 @@
-/** Which role each act needs. */
+/** Defines the role that each workflow and each operator action requires. */
 import type { WorkflowType } from '../contract/inputs.ts'
 import type { UPDATES } from '../contract/messages.ts'
 import { ROLES, type Role } from '../contract/vocabulary.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { Person } from './tokens.ts'
 
-/** What deletes recovery points, lets them be deleted, or decides who can read them. Everything else is an operator's. */
+/** Workflows that delete recovery points, allow their deletion, or change who can decrypt them. */
 const ADMIN: readonly WorkflowType[] = ['deleteRecoveryPoint', 'holdRecoveryPoint', 'retention', 'rotateKeys']
+/** Returns the lowest role that may start a workflow of this type. */
 export const roleToStart = (type: WorkflowType): Role => (ADMIN.includes(type) ? 'admin' : 'operator')
 
+/** The name of a workflow update that an operator can send, such as `approve` or `pause`. */
 export type Update = keyof typeof UPDATES
-/** What somebody else than the one who asked has to say. */
+/** Updates that review another person's request. */
 const APPROVER: readonly Update[] = ['approve', 'reject', 'attestFenced']
+/** Returns the lowest role that may send this update to a run. */
 export const roleToSteer = (update: Update): Role => (APPROVER.includes(update) ? 'approver' : 'operator')
 
+/** Returns true if the user has the `needed` role or a higher one. */
 export const mayAct = ({ role }: Person, needed: Role): boolean => ROLES.indexOf(role) >= ROLES.indexOf(needed)
 
-/** Throws PERMISSION_DENIED. */
+/**
+ * Checks the role of a user.
+ *
+ * @param action - A verb phrase for the error message, such as `take a backup`.
+ * @throws PERMISSION_DENIED if the user's role is lower than `needed`.
+ */
 export function requireRole(person: Person, needed: Role, what: string): void {
   if (mayAct(person, needed)) return
   throw new HoldfastError(

@@ -1,4 +1,4 @@
-/** Tokens of people, dashboards and agents: a file with their names, roles and hashes. A token itself is shown once and kept nowhere. */
+/** Manages access tokens. The tokens file stores names, roles and hashes, never the tokens themselves. */
 import { createHash, randomBytes } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 import { z } from 'zod'
@@ -6,7 +6,7 @@ import { ROLES, type Role } from '../contract/vocabulary.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { writeDurably } from '../storage/durable.ts'
 
-/** So that a token is recognised where it should not be: in a URL, in a log, in a repository. */
+/** Matches a token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
 export const TOKEN = /hft_[\w-]{43}/
 
 const recordSchema = z.strictObject({
@@ -20,17 +20,21 @@ const recordSchema = z.strictObject({
 const fileSchema = z.strictObject({ tokens: z.array(recordSchema) })
 export type TokenRecord = z.infer<typeof recordSchema>
 
-/** Who acts: the name stands in the history of a run and in its record. */
+/** The authenticated user or agent. The name is recorded in the workflow history and in the audit log. */
 export interface Person {
   name: string
   role: Role
-  /** How that is known. `place`: only that it is somebody on this machine. */
+  /** The authentication method. `place` means that the caller is only known to be on this machine. */
   by: 'token' | 'proxy' | 'place'
-  /** Lets a program in as an agent only: it asks, and a person confirms what destroys or overwrites. */
+  /** Marks an AI agent. An agent can only request destructive operations, and a person must confirm them. */
   agent?: true
 }
 
-/** Empty where there is no file yet. Throws CONFIG_INVALID where it cannot be read: then nobody gets in. */
+/**
+ * Reads the tokens file. Returns an empty list if the file does not exist.
+ *
+ * @throws CONFIG_INVALID if the file is unreadable or malformed, so that all access is denied.
+ */
 export async function readTokens(file: string): Promise<TokenRecord[]> {
   try {
     return fileSchema.parse(JSON.parse(await readFile(file, 'utf8'))).tokens
@@ -48,7 +52,11 @@ export interface NewToken extends Pick<Person, 'name' | 'role' | 'agent'> {
   expiresAt?: string
 }
 
-/** Gives the token, which nobody can read again. Throws BUSY where the name has one. */
+/**
+ * Creates a token and stores its hash. The returned token cannot be retrieved again.
+ *
+ * @throws BUSY if a token with this name exists.
+ */
 export async function createToken(file: string, { name, role, expiresAt, agent }: NewToken): Promise<string> {
   const tokens = await readTokens(file)
   if (tokens.some((one) => one.name === name))
@@ -69,7 +77,11 @@ export async function createToken(file: string, { name, role, expiresAt, agent }
   return token
 }
 
-/** It is refused from the next request on. Throws NOT_FOUND. */
+/**
+ * Deletes a token. The server rejects it from the next request on.
+ *
+ * @throws NOT_FOUND if no token has this name.
+ */
 export async function revokeToken(file: string, name: string): Promise<void> {
   const tokens = await readTokens(file)
   const left = tokens.filter((one) => one.name !== name)
@@ -80,14 +92,14 @@ export async function revokeToken(file: string, name: string): Promise<void> {
 
 const writeTokens = (file: string, tokens: TokenRecord[]) => writeDurably(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
 
-/** Who the token belongs to; undefined for one that was never given, was revoked or has ended. */
+/** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. `now` is in epoch milliseconds. */
 export function holderOf(tokens: readonly TokenRecord[], token: string, now = Date.now()): Person | undefined {
-  // Only hashes are compared, so how long that takes says nothing of a token.
+  // The comparison uses hashes, so its timing reveals nothing about a token.
   const sha256 = digestOf(token)
   const found = tokens.find((one) => one.sha256 === sha256)
   if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= now)) return undefined
   return { name: found.name, role: found.role, by: 'token', ...(found.agent && { agent: true }) }
 }
 
-/** A token is 256 random bits: no slow hash makes it harder to guess. */
+/** A token has 256 random bits, so a slow password hash would add no security. */
 const digestOf = (token: string): string => createHash('sha256').update(token).digest('hex')

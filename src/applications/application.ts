@@ -1,24 +1,25 @@
-/** Applications around a recovery: stopped so that nobody writes to what is replaced, and brought back as they were. */
+/** Controls dependent applications around a restore in place: stops and restarts them, and rebuilds their projections. */
 import type { ApplicationConfig } from '../config/schema/applications.ts'
 import { commandApplication } from './command.ts'
 import { kubernetesApplication } from './kubernetes.ts'
 import { systemdApplication } from './systemd.ts'
 
-/** How it was before it was stopped. Plain data: it is kept in the history of the run. */
+/** The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow history. */
 export interface ApplicationState {
   running: boolean
   replicas?: number
 }
 
-/** Each may be called twice: what is stopped stays stopped, what runs goes on. */
+/** Controls one dependent application. Every method is idempotent. */
 export interface Application {
   inspect(signal: AbortSignal): Promise<ApplicationState>
-  /** Resolves once nothing of it runs any more. */
+  /** Resolves when the application has stopped completely. */
   stop(signal: AbortSignal): Promise<void>
-  /** As it was: what did not run before is left alone. */
+  /** Restores the state that `inspect` returned. An application that was not running is not started. */
   start(state: ApplicationState, signal: AbortSignal): Promise<void>
 }
 
+/** Returns the controller for an entry of `applications` in holdfast.yaml. */
 export function openApplication(config: ApplicationConfig): Application {
   switch (config.type) {
     case 'kubernetes':

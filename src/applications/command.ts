@@ -6,6 +6,7 @@ import type { Application } from './application.ts'
 
 const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
 
+/** Controls an application through user-defined commands. */
 export function commandApplication({ stop, start, running, timeout }: CommandApplicationConfig): Application {
   const timeoutMs = seconds(timeout) * 1000
   const act = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>

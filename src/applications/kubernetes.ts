@@ -5,6 +5,7 @@ import { run } from '../process/run.ts'
 import { until } from '../process/wait.ts'
 import type { Application } from './application.ts'
 
+/** Stops a Kubernetes workload by scaling it to zero, and starts it by restoring its replica count. */
 export function kubernetesApplication({ workload, namespace, context, timeout }: KubernetesConfig): Application {
   const timeoutMs = seconds(timeout) * 1000
   const kubectl = async (signal: AbortSignal, ...args: string[]): Promise<string> => {
@@ -16,7 +17,7 @@ export function kubernetesApplication({ workload, namespace, context, timeout }:
       spec?: { replicas?: number }
       status?: { replicas?: number }
     }
-    // Kubernetes leaves out a zero of the status, and means one where nothing is said of the wish.
+    // Kubernetes omits `status.replicas` if it is zero. `spec.replicas` defaults to 1.
     return { wanted: spec?.replicas ?? 1, running: status?.replicas ?? 0 }
   }
   return {

@@ -1,4 +1,3 @@
-/** Projections that an application builds anew from its events: asked for by its admin API, and watched to the end. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from '../config/schema/applications.ts'
 import { seconds } from '../core/duration.ts'
@@ -7,9 +6,9 @@ import { HoldfastError, messageOf } from '../core/errors.ts'
 export interface Rebuilding {
   name: string
   config: ProjectionConfig
-  /** Over the keys of the configured body. */
+  /** Values that override the configured request body. */
   parameters: Readonly<Record<string, unknown>>
-  /** A try before this one may have asked already: then what is under way is watched, and nothing is asked again. */
+  /** True on a retry. If an earlier attempt started a rebuild that is still running, it is awaited and no new one is requested. */
   again: boolean
   token?: string
   signal: AbortSignal
@@ -17,10 +16,17 @@ export interface Rebuilding {
 }
 
 const LOOK_MS = 1_000
-/** An answer that takes longer is none. */
+/** Timeout of one HTTP request. */
 const ANSWER_MS = 60_000
 
-/** Resolves with what the API said last. Throws CHECK_FAILED where it says that it failed, PROCESS_TIMEOUT. */
+/**
+ * Rebuilds a projection through its application's admin API and, if `config.status` is set, polls until it has finished.
+ *
+ * @returns The last response body of the API.
+ * @throws CHECK_FAILED if the API reports a failure or answers with an error status.
+ * @throws SOURCE_UNREACHABLE if the API does not answer.
+ * @throws PROCESS_TIMEOUT if the rebuild takes longer than `config.timeout`.
+ */
 export async function rebuildProjection(given: Rebuilding): Promise<Record<string, unknown>> {
   const { name, config, parameters, again } = given
   const before = again && config.status ? await look(given) : undefined
@@ -59,7 +65,7 @@ async function look(given: Rebuilding): Promise<{ state: string; said: Record<st
   )
 }
 
-/** By POST where there is a body. The token is never part of an error. */
+/** Sends a POST request if there is a body, and a GET request otherwise. Errors never include the token. */
 async function ask({ name, token, signal }: Rebuilding, url: string, body?: object): Promise<Record<string, unknown>> {
   const headers = {
     ...(token !== undefined && { authorization: `Bearer ${token}` }),

@@ -5,7 +5,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import type { Application } from './application.ts'
 
-/** What `is-active` ends with for a unit that does not run. */
+/** Exit code of `systemctl is-active` for a unit that is not running. */
 const INACTIVE = 3
 
 export function systemdApplication({ unit, timeout }: SystemdConfig): Application {

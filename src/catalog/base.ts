@@ -1,4 +1,4 @@
-/** The recovery point whose objects a new backup may share. Without one, the backup stores everything again. */
+/** Selects the earlier recovery point whose objects a new backup may reuse. */
 import type { PointKind } from '../core/ids.ts'
 import { baseOfDump, baseOfIncremental } from '../core/points.ts'
 import type { Manifest } from '../core/records.ts'
@@ -8,24 +8,33 @@ import type { Catalog } from './catalog.ts'
 import { mapConcurrently } from './concurrent.ts'
 import { checkStored } from './stored.ts'
 
+/** The properties of a new backup that determine its base. */
 export interface NewBackup {
   source: string
   kind: PointKind
-  /** Whether its driver takes incremental backups. The others share objects without being asked. */
+  /** True if the driver takes incremental backups. Other drivers reuse unchanged objects automatically. */
   incremental: boolean
   recipients: readonly string[]
 }
 
 export interface ChosenBase {
   base?: Manifest
-  /** Names the damage that ruled a base out. */
+  /** Set if a base was rejected because it is damaged. */
   warning?: string
 }
 
-/** A safety backup may soon be the only copy of its data: it must not rely on objects that nobody has read since they were stored. */
+/**
+ * Backup kinds that never reuse objects. A safety backup may soon be the only copy of the data, so it must not depend on old, unread
+ * objects.
+ */
 const STANDALONE: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration']
 
-/** Only a base whose objects are all in the store, and can be read at once. */
+/**
+ * Returns the base for a new backup. Without a base, the backup stores all data again.
+ *
+ * A base is rejected if an object is missing, damaged or in an archive storage class. For drivers without incremental backups, it is also
+ * rejected if an object is locked or the encryption recipients have changed.
+ */
 export async function chooseBase(catalog: Catalog, store: Reader, backup: NewBackup): Promise<ChosenBase> {
   const { source, kind, incremental, recipients } = backup
   if (incremental ? kind !== 'incremental' : STANDALONE.includes(kind)) return {}
@@ -43,7 +52,7 @@ export async function chooseBase(catalog: Catalog, store: Reader, backup: NewBac
   const objects = [...found.values()]
   if (objects.some((object) => isArchive(object?.storageClass))) return {}
   if (incremental) return { base }
-  // The lock of an older object ends before that of the new recovery point.
+  // The lock on a reused object would expire before the locks of the new recovery point.
   const isLocked = objects.some((object) => object?.retainUntil !== undefined)
   const hasSameReaders = base.encryption.recipients.toSorted().join() === recipients.toSorted().join()
   return hasSameReaders && !isLocked ? { base } : {}

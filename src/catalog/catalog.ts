@@ -1,4 +1,4 @@
-/** The catalogue of a repository: everything known of its recovery points, kept beside them. FORMAT.md specifies it. */
+/** The catalog API, which reads and writes the metadata stored with the recovery points of a repository (specified in FORMAT.md). */
 import { HoldfastError } from '../core/errors.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { SetRecord } from '../core/sets.ts'
@@ -21,57 +21,60 @@ import { settle } from './settle.ts'
 import { rebuildIndex, type Seen, type Survey, survey } from './survey.ts'
 import { type SweepOptions, type Swept, sweepOrphans } from './sweep.ts'
 
+/** Operations on the recovery points, recovery sets and audit log of one repository. */
 export interface Catalog {
-  /** Throws REPOSITORY_MISMATCH unless this is the configured repository. For writers that decide from a listing what to do. */
+  /** Throws REPOSITORY_MISMATCH unless this is the configured repository. Call it before deciding from a listing what to write. */
   checkRepositoryId(): Promise<void>
-  /** An id of that moment that nobody uses, marked as taken until publish or discard; the same owner gets the same again. */
+  /**
+   * Reserves an unused recovery point ID for the time `at`, until it is published or discarded. A retry by the same owner gets the same ID.
+   */
   reserveId(source: string, kind: PointKind, at: Date, owner?: string): Promise<string>
-  /** Makes a point visible, last of all. Checks first that the store has its artifacts. The same run may repeat it. */
+  /** Checks that all artifacts are stored, then makes the recovery point visible. The last step of a backup; idempotent within a run. */
   publishManifest(manifest: Manifest, options?: Publishing): Promise<PublishedManifest>
-  /** Throws NOT_FOUND, SIGNATURE_INVALID, INTEGRITY. */
+  /** Reads and validates a manifest. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
   readManifest(source: string, id: string): Promise<PublishedManifest>
-  /** The same, or undefined where there is none. */
+  /** Like `readManifest`, but returns undefined if the manifest is missing. */
   findManifest(source: string, id: string): Promise<Manifest | undefined>
   hasManifest(source: string, id: string): Promise<boolean>
-  /** Points whose manifest can be trusted, oldest first, source by source. */
+  /** Lists the recovery points that have a valid manifest, sorted by source and then oldest first. */
   listPoints(source?: string): Promise<PointSummary[]>
-  /** The same, with what could not be trusted. With `seen` of earlier looks it reads only what has changed since. */
+  /** Like `listPoints`, and also reports invalid records. With the cache of an earlier call, it reads only changed records. */
   survey(source?: string, seen?: Seen): Promise<Survey>
-  /** Reads every record anew and writes a new generation of the index. */
+  /** Reads every record again and writes a new index generation. */
   rebuildIndex(): Promise<Survey>
   appendProof(proof: Proof): Promise<string>
   proofsOf(source: string, id: string): Promise<Proof[]>
   addHold(hold: Hold): Promise<string>
   holdsOf(source: string, id: string): Promise<Hold[]>
-  /** Makes the point readable for the recipients of the note as well. */
+  /** Stores a key rotation annotation, which lets its recipients decrypt the recovery point too. */
   addKeys(note: KeyNote): Promise<string>
   keysOf(source: string, id: string): Promise<KeyNote[]>
-  /** Recipients that read all of the point, with what it shares of others. */
+  /** Returns the recipients that can decrypt the whole recovery point, including objects shared with its parents. */
   readersOf(manifest: Manifest): Promise<string[]>
-  /** For one reading of artifacts: what it has read of a point's notes it keeps. */
+  /** Returns a lookup for rotated age headers. It caches annotations, so create a new lookup for each read operation. */
   headers(): HeadersOf
   deletePoint(source: string, id: string): Promise<Removed>
   discard(source: string, id: string): Promise<Removed>
-  /** Removes what tries left below a point whose run has ended: published or given up. Touches no run under way. */
+  /** Deletes leftovers of failed attempts after the backup was published or discarded. Does nothing while the backup is running. */
   settle(source: string, id: string): Promise<Removed>
   sweepOrphans(source: string, options: SweepOptions): Promise<Swept>
-  /** The same point in another store, byte for byte; safe to repeat. What it needs has to be there before. */
+  /** Replicates a recovery point byte for byte to another store. Idempotent. Its parents must be replicated first. */
   copyPoint(to: Store, source: string, id: string, options?: CopyOptions): Promise<Copied>
-  /** Points that have their copies there, and what these lack. */
+  /** Lists the recovery points that have a replica in `to`, with the annotations that each replica lacks. */
   compareCopies(to: Store, source: string): Promise<CopyState[]>
-  /** Brings that, and the sets that name these points, as far as it can be trusted; resolves to what could not be. */
+  /** Replicates missing annotations and recovery set records. Returns an error message for each invalid record that was skipped. */
   bringNotes(to: Store, source: string): Promise<string[]>
-  /** Records what was taken together. The same run may repeat it. */
+  /** Stores the record of a recovery set. Idempotent within a run. */
   publishSet(record: SetRecord): Promise<void>
-  /** Newest first; of one set, or of all. */
+  /** Lists recovery sets, newest first, optionally filtered by set name. */
   listSets(set?: string): Promise<SetRecord[]>
-  /** Returns the number of the record in the writer's chain. */
+  /** Appends a record to the writer's audit log and returns its sequence number. */
   appendEvidence(writer: string, evidence: NewEvidence): Promise<number>
   verifyEvidence(writer: string, headsIn?: Reader): Promise<ChainReport>
   publishHead(writer: string, elsewhere: Store): Promise<EvidenceHead>
 }
 
-/** Without a signer it reads only. */
+/** Creates the catalog of a repository. Without a signer, operations that sign a record throw. */
 export function createCatalog(context: CatalogContext): Catalog {
   const { store } = context
   const hasManifest = async (source: string, id: string) => (await store.head(manifestKey(source, id))) !== undefined

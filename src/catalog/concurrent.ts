@@ -1,7 +1,9 @@
-/** Several small requests at once: a repository far away answers each after some 30 ms. */
+/** Runs many small requests in parallel, because a remote repository takes about 30 ms to answer each. */
 const AT_ONCE = 16
 
-/** The results in the order of the items. The first failure rejects; nothing new is begun after it. */
+/**
+ * Maps the items with a concurrency limit and returns the results in input order. Rejects on the first failure and starts no further items.
+ */
 export async function mapConcurrently<T, R>(items: readonly T[], work: (item: T) => Promise<R>, atOnce = AT_ONCE): Promise<R[]> {
   const results = new Array<R>(items.length)
   let next = 0

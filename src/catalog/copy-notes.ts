@@ -14,6 +14,7 @@ import { type CatalogContext, isGone, misplaced, openRecord } from './records.ts
 type Reading = Pick<CatalogContext, 'store' | 'verifier'>
 
 const NOTE = /\/(proofs|holds|keys)\/[^/]+\.json$/
+/** Verification depths that restore the data. Their result applies to every replica; the other depths test only one repository. */
 const RESTORED: readonly string[] = ['restore', 'full']
 
 const noteSchema = z.looseObject({
@@ -27,13 +28,13 @@ const noteSchema = z.looseObject({
 
 export interface CopyState {
   id: string
-  /** Notes that stand beside the point and not beside its copy. */
+  /** Keys of the annotations that the replica lacks. */
   notes: string[]
-  /** A proof was made where the copy is. */
+  /** True if a verification was recorded in the replica's repository. */
   looked: boolean
 }
 
-/** The points of the source that are in both, by their listings. */
+/** Compares the listings of two stores and returns the state of each recovery point that is published in both. */
 export async function compareCopies(from: Store, to: Store, source: string): Promise<CopyState[]> {
   const [here, there] = [await notesBelow(from, sourcePrefix(source)), await notesBelow(to, sourcePrefix(source))]
   return [...here].flatMap(([id, notes]) => {
@@ -44,7 +45,7 @@ export async function compareCopies(from: Store, to: Store, source: string): Pro
   })
 }
 
-/** Brings what was said since to the copies that are there. Resolves to what could not be trusted, and was left. */
+/** Copies missing annotations to all existing replicas of a source. Returns an error message for each invalid record that was skipped. */
 export async function bringAllNotes(from: Reading, to: Store, source: string): Promise<string[]> {
   const problems: string[] = []
   for (const { id, notes } of await compareCopies(from.store, to, source)) {
@@ -58,11 +59,11 @@ export async function bringAllNotes(from: Reading, to: Store, source: string): P
 interface Point {
   source: string
   id: string
-  /** Of its manifest. */
+  /** Digest of the manifest. */
   digest: string
 }
 
-/** The same for one point, whose copy need not be published yet. */
+/** Copies the missing annotations of one recovery point. The replica does not need to be published yet. */
 export async function bringNotesOf(from: Reading, to: Store, point: Point): Promise<string[]> {
   const { source, id } = point
   const [here, there] = [await notesBelow(from.store, pointPrefix(source, id)), await notesBelow(to, pointPrefix(source, id))]
@@ -81,7 +82,7 @@ async function bring(from: Reading, to: Store, point: Point, notes: readonly str
   return problems.flat()
 }
 
-/** What of the work could not be trusted. What was deleted since the listing is nobody's problem. */
+/** Runs `work` and reports an invalid record as a message instead of throwing. Ignores records that were deleted after the listing. */
 export async function untrusted(work: () => Promise<string[]>): Promise<string[]> {
   try {
     return await work()
@@ -92,7 +93,11 @@ export async function untrusted(work: () => Promise<string[]>): Promise<string[]
   }
 }
 
-/** The moment of a note that goes along; undefined for one that stays. Throws for one that a listing would not trust either. */
+/**
+ * Returns the timestamp of an annotation, or undefined for a verification that applies only to its own repository.
+ *
+ * @throws SIGNATURE_INVALID or INTEGRITY if the annotation is invalid.
+ */
 function timeOf({ verifier }: Reading, { source, id, digest }: Point, key: string, bytes: Buffer): string | undefined {
   const { record } = openRecord(verifier, noteSchema, key, bytes)
   if (record.source !== source || record.id !== id) throw misplaced(key, `it is about ${record.source} ${record.id}`)
@@ -104,7 +109,9 @@ function timeOf({ verifier }: Reading, { source, id, digest }: Point, key: strin
   return record.depth === undefined || RESTORED.includes(record.depth) ? at : undefined
 }
 
-/** Under the first name of its time that is free there; the same bytes find themselves. */
+/**
+ * Writes an annotation under the first free key for its timestamp. Idempotent: an existing object with the same bytes counts as success.
+ */
 async function put(to: Store, prefix: string, at: string, bytes: Buffer): Promise<void> {
   for (let attempt = 1; ; attempt++) {
     const key = timedKey(prefix, at, attempt)
@@ -114,7 +121,7 @@ async function put(to: Store, prefix: string, at: string, bytes: Buffer): Promis
 
 type Sizes = Map<string, number>
 
-/** Manifest and notes of each point with their sizes, by id. */
+/** Returns the sizes of the manifest and the annotations of each recovery point, by recovery point ID. */
 async function notesBelow(store: Store, prefix: string): Promise<Map<string, Sizes>> {
   const found = new Map<string, Sizes>()
   for await (const { key, size } of store.list(prefix)) {

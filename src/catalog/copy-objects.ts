@@ -1,4 +1,4 @@
-/** Stored objects on their way from one repository to another, as they are: compared with the manifest while they pass. */
+/** Copies stored objects unchanged between repositories and checks them against the manifest in transit. */
 import { HoldfastError } from '../core/errors.ts'
 import type { Artifact } from '../core/records.ts'
 import type { Progress } from '../drivers/driver.ts'
@@ -8,14 +8,18 @@ import { uploadStream } from '../pipeline/upload.ts'
 import type { Reader, Store } from '../storage/store.ts'
 import { mapConcurrently } from './concurrent.ts'
 
+/** Options for replicating objects. */
 export interface SendOptions {
   signal?: AbortSignal
-  /** Of the repository that the objects go to. */
+  /** Bandwidth limit of the destination repository. */
   bandwidth?: Bandwidth | undefined
   onProgress?(progress: Progress): void
-  /** Reads what is there already: what a proof found damaged has the right size, and maybe the right checksum. */
+  /**
+   * If true, reads objects that already exist at the destination. A damaged object can have the right size, and even the right stored
+   * checksum.
+   */
   again?: boolean
-  /** Whether the object belongs to a copy that is published there: what is sent only once need not be read for each point. */
+  /** Returns true if the object belongs to an already published replica. This avoids reading a shared object for every recovery point. */
   isPublished?(key: string): boolean
 }
 
@@ -24,10 +28,16 @@ export interface Sent {
   bytes: number
 }
 
-/** More than that and one at a time fills the line; less, and the answers of the stores are what takes time. */
+/** Objects up to this size are copied concurrently, because request latency dominates. One larger object saturates the network alone. */
 const SMALL = 1024 * 1024
 
-/** What is there already is not sent again. Throws INTEGRITY where the first repository has not what the manifest says. */
+/**
+ * Copies the artifacts that the destination lacks, and replaces damaged ones.
+ *
+ * @returns The number of objects and bytes that were transferred.
+ * @throws INTEGRITY if an object in `from` does not match its artifact entry.
+ * @throws OBJECT_LOCKED if the destination has a different, locked object at the key.
+ */
 export async function sendObjects(from: Reader, to: Store, artifacts: readonly Artifact[], options: SendOptions): Promise<Sent> {
   const sent: Sent = { objects: 0, bytes: 0 }
   const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
@@ -51,7 +61,7 @@ export async function sendObjects(from: Reader, to: Store, artifacts: readonly A
 
 type ObjectOptions = SendOptions & { onStored(stored: { bytes: number }): void }
 
-/** False where it was there. An upload is completed only after the last byte was compared. */
+/** Returns false if the destination already had the object. The upload completes only after the digest was checked. */
 async function sendObject(from: Reader, to: Store, artifact: Artifact, options: ObjectOptions, tries = 2): Promise<boolean> {
   const { signal, bandwidth, onStored } = options
   if (await isThere(to, artifact, options)) return false
@@ -70,14 +80,17 @@ async function sendObject(from: Reader, to: Store, artifact: Artifact, options: 
       )
     return true
   } catch (error) {
-    // A try that was frozen and thawed has brought it meanwhile.
+    // A stale attempt has uploaded the object in the meantime.
     if (tries > 1 && error instanceof HoldfastError && error.code === 'STORE_CONFLICT')
       return sendObject(from, to, artifact, options, tries - 1)
     throw error
   }
 }
 
-/** Only below a manifest that nobody sees yet, or one whose proof failed, is there anything wrong to take away. */
+/**
+ * Returns true if the destination has an intact copy, and deletes a damaged one. Damaged copies are expected only in unpublished replicas
+ * and after a failed verification.
+ */
 async function isThere(to: Store, artifact: Artifact, options: SendOptions): Promise<boolean> {
   const found = await to.head(artifact.key)
   if (!found) return false

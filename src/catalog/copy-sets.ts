@@ -6,7 +6,10 @@ import { manifestKey } from './keys.ts'
 import { type CatalogContext, misplaced, openRecord } from './records.ts'
 import { SETS } from './sets.ts'
 
-/** Brings those that name a point of the source of which there is a copy. Resolves to what could not be trusted, and was left. */
+/**
+ * Copies the recovery set records that refer to a replicated recovery point of the source, so that any surviving repository can describe
+ * the set. Returns an error message for each invalid record that was skipped.
+ */
 export async function bringSets(
   { store, verifier }: Pick<CatalogContext, 'store' | 'verifier'>,
   to: Store,

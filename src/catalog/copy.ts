@@ -1,6 +1,8 @@
 /**
- * A recovery point in a second repository: the same objects under the same keys, byte for byte, so that whatever reads the
- * one reads the other, and what was signed still holds. Killed anywhere it leaves no point that is not whole.
+ * Replicates recovery points, their annotations and their recovery set records to another repository.
+ *
+ * Objects keep their keys and bytes, so signatures stay valid and a replica is read like the original. The manifest is written last, so an
+ * interruption never publishes an incomplete replica.
  */
 import { HoldfastError } from '../core/errors.ts'
 import { readAll, type Store } from '../storage/store.ts'
@@ -12,19 +14,22 @@ import { publishCopy, readManifest } from './manifests.ts'
 import { type CatalogContext, misplaced } from './records.ts'
 
 export interface CopyOptions extends SendOptions {
-  /** Called right before the manifest is written: throws where this try was given up. */
+  /** Called just before the manifest is written. Throws if this attempt is stale. */
   stillWanted?(): Promise<void>
 }
 
+/** The objects and bytes that were transferred for one recovery point. */
 export interface Copied extends Sent {
   id: string
-  /** Notes that could not be trusted, and were left where they are. */
+  /** Error messages for invalid annotations, which were not replicated. */
   problems: string[]
 }
 
 /**
- * Safe to repeat: what is there already is not sent again. Throws INTEGRITY where the first repository has other objects
- * than the manifest names, NOT_FOUND where a point that this one needs is not there yet.
+ * Replicates one recovery point. Idempotent: objects that the destination already has are skipped.
+ *
+ * @throws INTEGRITY if the original objects do not match the manifest.
+ * @throws NOT_FOUND if a parent has not been replicated yet.
  */
 export async function copyPoint(
   from: Pick<CatalogContext, 'store' | 'verifier'>,
@@ -52,7 +57,7 @@ export async function copyPoint(
       })
   const standing = await refuseOther(to, key, bytes)
   if (standing && !options.again) return { id, objects: 0, bytes: 0, problems: await bringNotesOf(from, to, { source, id, digest }) }
-  // What an earlier try began and nobody completes.
+  // Abort multipart uploads left by earlier attempts.
   for await (const pending of to.pendingUploads(pointPrefix(source, id))) await to.abortUpload(pending)
   const isPublished = (object: string) => !object.startsWith(dataPrefix(source, id))
   const sent = await sendObjects(from.store, to, manifest.artifacts, { ...options, isPublished })
@@ -61,7 +66,7 @@ export async function copyPoint(
   return { id, ...sent, problems }
 }
 
-/** Whether the point is there already. Throws STORE_CONFLICT where another one stands in its place. */
+/** Returns true if the destination already has this manifest. Throws STORE_CONFLICT if it has a different one. */
 async function refuseOther(to: Store, key: string, bytes: Buffer): Promise<boolean> {
   if (!(await to.head(key))) return false
   if ((await readAll(to, key)).equals(bytes)) return true

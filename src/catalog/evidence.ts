@@ -1,6 +1,8 @@
 /**
- * Evidence: one numbered, signed chain per writer. Each record names the digest of the one before, so an edit or a gap
- * shows; a cut at the end shows against a head that was published elsewhere.
+ * The audit log: one numbered chain of signed records per writer.
+ *
+ * Each record contains the digest of its predecessor, which reveals edits and gaps. Truncation is detected by comparing the chain with a
+ * head published in another store.
  */
 import { z } from 'zod'
 import { HoldfastError, messageOf } from '../core/errors.ts'
@@ -11,7 +13,7 @@ import { mapConcurrently } from './concurrent.ts'
 import { evidencePrefix, headsPrefix, numberedKey, numberOf } from './keys.ts'
 import { type CatalogContext, openRecord, readRecord, seal } from './records.ts'
 
-/** What the caller says; number, link and signature are added. */
+/** The fields that the caller supplies. The sequence number, previous digest and signature are added on append. */
 export type NewEvidence = Pick<Evidence, 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome' | 'report'>
 
 export const headSchema = z.looseObject({
@@ -28,21 +30,24 @@ export type EvidenceHead = z.infer<typeof headSchema>
 export interface ChainReport {
   records: number
   head?: { number: number; digest: string }
-  /** Nothing here: the chain is whole, up to the newest head that was published elsewhere. */
+  /** Empty if the chain is intact up to the newest published head. */
   problems: { key: string; problem: string }[]
 }
 
 type Reading = Pick<CatalogContext, 'store' | 'verifier'>
-/** A run that asks again finds its record this far back, whatever others wrote since. */
+/** Number of recent records in which a retry searches for its own earlier record. */
 const LOOK_BACK = 8
 const MOST_CONFLICTS = 50
 
-/** Appends and returns the number. The same record of the same run again finds itself. */
+/**
+ * Appends a record and returns its sequence number. A retry returns the number of the identical recent record instead of adding a
+ * duplicate.
+ */
 export async function appendEvidence(context: CatalogContext, writer: string, evidence: NewEvidence): Promise<number> {
   const prefix = evidencePrefix(writer)
   for (let conflicts = 0; conflicts < MOST_CONFLICTS; conflicts++) {
     const numbers = await numbersBelow(context.store, prefix)
-    // A damaged end must not keep a run from leaving its record: the chain goes on over it, and verifyEvidence tells.
+    // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
     const recent = await mapConcurrently(numbers.slice(-LOOK_BACK), (number) => readLink(context, prefix, writer, number))
     const own = recent.find(({ record }) => record && isSame(record, evidence))
     if (own?.record) return own.record.number
@@ -69,7 +74,7 @@ export async function appendEvidence(context: CatalogContext, writer: string, ev
   )
 }
 
-/** Signs the end of the chain and puts it into another store, where whoever writes the first cannot cut it off. */
+/** Signs the number and digest of the last record and writes them to another store, so that a later truncation is detectable. */
 export async function publishHead(context: CatalogContext, writer: string, elsewhere: Store): Promise<EvidenceHead> {
   const prefix = evidencePrefix(writer)
   const number = (await numbersBelow(context.store, prefix)).at(-1)
@@ -80,7 +85,7 @@ export async function publishHead(context: CatalogContext, writer: string, elsew
   return head
 }
 
-/** Reads the whole chain. `headsIn` is where publishHead put heads: without it a cut at the end cannot be seen. */
+/** Checks the whole chain. Truncation is detected only if `headsIn`, the store given to `publishAuditHead`, is provided. */
 export async function verifyEvidence(context: Reading, writer: string, headsIn?: Reader): Promise<ChainReport> {
   const prefix = evidencePrefix(writer)
   const numbers = await numbersBelow(context.store, prefix)
@@ -103,7 +108,7 @@ export async function verifyEvidence(context: Reading, writer: string, headsIn?:
   return { records: numbers.length, problems, ...(last ? { head: { number: numbers.at(-1) as number, digest: last.digest } } : {}) }
 }
 
-/** A record as it stands there; without `record` where it cannot be trusted. */
+/** A stored audit record. If it is invalid, `problem` is set instead of `record`. */
 interface Link {
   digest: string
   record?: Evidence

@@ -1,4 +1,4 @@
-/** Generations of the index: what a listing found, kept so that the next one need not read it again. Never a source of truth. */
+/** The index: a signed cache of recovery point summaries, written in numbered generations. The manifests remain the source of truth. */
 import { z } from 'zod'
 import { isUnsound } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
@@ -6,7 +6,7 @@ import { signatureSchema } from '../core/records.ts'
 import { indexPrefix, numberedKey, numberOf } from './keys.ts'
 import { type CatalogContext, isGone, readRecord, seal } from './records.ts'
 
-/** `fingerprint` covers the objects that the summary was made from: as long as it fits, the summary does. */
+/** A cached summary. It is valid while `fingerprint` matches the objects that it was computed from. */
 export interface IndexEntry {
   fingerprint: string
   summary: PointSummary
@@ -14,9 +14,10 @@ export interface IndexEntry {
 export interface Generation {
   number: number
   entries: IndexEntry[]
-  /** Generations that could not be trusted. */
+  /** Generations that were skipped because they are invalid or missing. */
   problems: Problem[]
 }
+/** A record that could not be used, with its object key and error code. */
 export interface Problem {
   key: string
   code: string
@@ -25,7 +26,7 @@ export interface Problem {
 
 const entrySchema = z.object({
   fingerprint: z.string(),
-  // Ours, signed: its inside was checked when the manifest was read.
+  // A shallow check is enough: the index is signed, and the fields were validated when the manifest was read.
   summary: z.custom<PointSummary>((value) => value !== null && typeof value === 'object' && 'id' in value && 'source' in value),
 })
 const generationSchema = z.looseObject({
@@ -39,7 +40,10 @@ const generationSchema = z.looseObject({
 
 const KEPT = 3
 
-/** The newest generation that can be trusted; without one, an empty one of the highest number. `known` while there is no newer one. */
+/**
+ * Returns the entries of the newest valid generation, or no entries, with the highest generation number. Returns `known` if it is still the
+ * newest.
+ */
 export async function readGeneration(context: Pick<CatalogContext, 'store' | 'verifier'>, known?: Generation): Promise<Generation> {
   const numbers = await numbersIn(context)
   if (known && known.number === (numbers.at(-1) ?? 0)) return known
@@ -51,7 +55,7 @@ export async function readGeneration(context: Pick<CatalogContext, 'store' | 've
       if (record.number === number) return { number: numbers.at(-1) ?? 0, entries: record.entries, problems }
       problems.push({ key, code: 'INTEGRITY', message: `${key} is generation ${record.number}` })
     } catch (error) {
-      // An index is never needed: what is wrong with it is told, and the manifests are read.
+      // The index is optional. Report the problem and fall back to an older generation or the manifests.
       if (!isUnsound(error) && !isGone(error)) throw error
       problems.push({ key, code: error.code, message: error.message })
     }
@@ -59,7 +63,7 @@ export async function readGeneration(context: Pick<CatalogContext, 'store' | 've
   return { number: numbers.at(-1) ?? 0, entries: [], problems }
 }
 
-/** Writes the next generation and removes old ones. Undefined where another writer came first, whose generation is as good. */
+/** Writes a generation and deletes old ones. Returns undefined if another writer has already used the number. */
 export async function writeGeneration(context: CatalogContext, number: number, entries: IndexEntry[]): Promise<Generation | undefined> {
   const { bytes } = seal(context, generationSchema, { format: 'holdfast/v1', type: 'index', number, at: new Date().toISOString(), entries })
   const outcome = await context.store.put(numberedKey(indexPrefix, number), bytes, { ifAbsent: true })

@@ -1,9 +1,9 @@
-/** Where each object of a repository stands. FORMAT.md is the specification of this layout. */
+/** Builds and parses the object keys of a repository, as specified in FORMAT.md. */
 import { HoldfastError } from '../core/errors.ts'
 import { parsePointId, stamp } from '../core/ids.ts'
 
 export const ROOT = 'holdfast/v1/'
-/** Folders below the root that are no sources. */
+/** Top-level folders whose names cannot be used for sources. */
 export const RESERVED_NAMES = ['sets', 'index', 'evidence', 'heads'] as const
 
 const NAME = /^[a-z0-9][a-z0-9_-]{0,62}$/
@@ -20,7 +20,7 @@ export function sourcePrefix(source: string): string {
   return `${ROOT}${source}/`
 }
 
-/** Everything of one recovery point begins with it. */
+/** Returns the key prefix of all objects of a recovery point. */
 export function pointPrefix(source: string, id: string): string {
   const prefix = sourcePrefix(source)
   if (!parsePointId(id))
@@ -29,15 +29,19 @@ export function pointPrefix(source: string, id: string): string {
 }
 
 export const manifestKey = (source: string, id: string): string => `${pointPrefix(source, id)}manifest.json`
+/** Returns the key of the marker that reserves a recovery point ID during a backup. */
 export const reservationKey = (source: string, id: string): string => `${pointPrefix(source, id)}reserved.json`
-/** Artifacts lie below it; later tries write to other names there, so that one that was frozen and thaws spoils nothing. */
+/**
+ * Returns the key prefix of a recovery point's artifacts. Each attempt uses different keys below it, so a stale attempt cannot overwrite
+ * data.
+ */
 export const dataPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}data/`
 export const proofsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}proofs/`
 export const holdsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}holds/`
-/** Headers that open the artifacts for other recipients than they were stored for. */
+/** Returns the key prefix of the age headers that key rotations added to a recovery point. */
 export const rotationsPrefix = (source: string, id: string): string => `${pointPrefix(source, id)}keys/`
 
-/** The key of a proof or hold: its time, and a suffix where two have the same. */
+/** Returns the key of an annotation: its timestamp, with a numeric suffix if `attempt` is greater than 1 to resolve a collision. */
 export function timedKey(prefix: string, at: string, attempt = 1): string {
   return `${prefix}${stamp(new Date(at))}${attempt > 1 ? `-${attempt}` : ''}.json`
 }
@@ -45,10 +49,10 @@ export function timedKey(prefix: string, at: string, attempt = 1): string {
 export const indexPrefix = `${ROOT}index/`
 export const evidencePrefix = (writer: string): string => `${ROOT}evidence/${writerName(writer)}/`
 export const headsPrefix = (writer: string): string => `${ROOT}heads/${writerName(writer)}/`
-/** Numbers sort as text. */
+/** Pads the number with zeros so that keys sort in numeric order. */
 export const numberedKey = (prefix: string, number: number): string => `${prefix}${String(number).padStart(WIDTH, '0')}.json`
 
-/** The number of such a key, or undefined for anything else that lies there. */
+/** Returns the number in a key built by `numberedKey`, or undefined for any other key. */
 export function numberOf(prefix: string, key: string): number | undefined {
   const found = /^(\d{12})\.json$/.exec(key.slice(prefix.length))
   return found ? Number(found[1]) : undefined
@@ -60,7 +64,7 @@ export interface PointKey {
   kind: 'manifest' | 'reservation' | 'data' | 'proof' | 'hold' | 'keys' | 'other'
 }
 
-/** Which point a key belongs to and as what; undefined for what is no part of a point. */
+/** Returns the recovery point that a key belongs to and the kind of object, or undefined if the key is outside all recovery points. */
 export function parseKey(key: string): PointKey | undefined {
   if (!key.startsWith(ROOT)) return undefined
   const [source = '', id = '', folder = '', ...rest] = key.slice(ROOT.length).split('/')

@@ -1,4 +1,4 @@
-/** Manifests: published last, once, and only over artifacts that the store really has. */
+/** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
 import { HoldfastError } from '../core/errors.ts'
 import { type Manifest, manifestSchema } from '../core/records.ts'
 import { readAll } from '../storage/store.ts'
@@ -6,6 +6,7 @@ import { dataPrefix, manifestKey, reservationKey } from './keys.ts'
 import { type CatalogContext, misplaced, openRecord, readRecord, seal } from './records.ts'
 import { checkStored } from './stored.ts'
 
+/** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
 export interface PublishedManifest {
   manifest: Manifest
   digest: string
@@ -13,15 +14,20 @@ export interface PublishedManifest {
 }
 
 export interface Publishing {
-  /** Called right before the write: throws where this try was given up, whose objects somebody may be removing. */
+  /** Called just before the write. Throws if this attempt is stale, because its objects may be in the process of being deleted. */
   stillWanted?(): Promise<void>
-  /** Whether the run was: then what it reserved and has no more was discarded, and not published by another try. */
+  /**
+   * Returns true if the run was abandoned. A missing reservation then means that the backup was discarded, not published by another
+   * attempt.
+   */
   givenUp?(): Promise<boolean>
 }
 
 /**
- * Makes a recovery point visible. Safe to repeat: the same run finds its own manifest and is done. Throws INTEGRITY where
- * the store has other artifacts than the manifest names, STORE_CONFLICT where another run's manifest stands there.
+ * Makes a recovery point visible. Idempotent within a run.
+ *
+ * @throws INTEGRITY if the stored artifacts do not match the manifest.
+ * @throws STORE_CONFLICT if another run's manifest exists at the key.
  */
 export async function publishManifest(
   context: CatalogContext,
@@ -47,8 +53,7 @@ export async function publishManifest(
 }
 
 /**
- * Makes a point of another repository visible in this one, by the very bytes that were signed there. Safe to repeat. Throws
- * as publishManifest does.
+ * Publishes a replica by writing the manifest bytes that were signed in the original repository. Idempotent. Throws like `publishManifest`.
  */
 export async function publishCopy(
   { store }: Pick<CatalogContext, 'store'>,
@@ -67,7 +72,7 @@ export async function publishCopy(
 
 const AGAIN = { backup: 'start the backup again', copy: 'start the copy again' }
 
-/** The manifest, if its signature, shape and place are right; `digest` is the BLAKE3 of its bytes, which proofs name. */
+/** Reads a manifest and validates its signature, schema and location. Verification records refer to the returned `digest`. */
 export async function readManifest(
   context: Pick<CatalogContext, 'store' | 'verifier'>,
   source: string,
@@ -80,7 +85,7 @@ export async function readManifest(
   return { manifest: record, digest, key }
 }
 
-/** An artifact of another point, however well signed, is no artifact of this one, unless it says that it needs that point. */
+/** Throws INTEGRITY if a part is listed twice, or if an artifact lies outside this recovery point and its declared parents. */
 function checkPlaces({ source, id, artifacts, parents }: Manifest, key: string): void {
   const below = [id, ...parents].map((point) => dataPrefix(source, point))
   const parts = new Set<string>()
@@ -92,7 +97,10 @@ function checkPlaces({ source, id, artifacts, parents }: Manifest, key: string):
   }
 }
 
-/** What this run published before, when its worker died before it could say so; times may differ, artifacts may not. */
+/**
+ * Returns the manifest that an earlier attempt of this run published before its worker died. Timestamps may differ, but artifacts must
+ * match.
+ */
 async function ownManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest | undefined> {
   if (!(await context.store.head(key))) return undefined
   const { record, digest } = openRecord(context.verifier, manifestSchema, key, await readAll(context.store, key))
@@ -123,9 +131,11 @@ async function refuseMissing(context: OnStore, manifest: Manifest, key: string, 
 }
 
 /**
- * A worker that froze right before its write may thaw after its run was given up and its objects were discarded. Discard
- * looks for a manifest after it has removed them, and this looks for them after the manifest stands: whichever comes
- * later sees what the other did, and no point without data stays listed.
+ * Deletes a just-published manifest and throws INTEGRITY if its objects are missing.
+ *
+ * A worker can stall before the write and resume after its backup was discarded. `discardUnpublished` checks for a manifest after deleting
+ * the objects, and this function checks the objects after writing the manifest. In either order, no recovery point without data remains
+ * listed.
  */
 async function withdrawMissing(
   context: OnStore,
@@ -144,14 +154,14 @@ async function withdrawMissing(
   })
 }
 
-/** A point whose data an engine keeps may have no object to miss: that its run was discarded shows by the reservation. */
+/** Detects a discarded backup that has no artifacts because an engine stores its data. Returns a description, or an empty string. */
 async function unreserved({ store }: OnStore, { source, id, artifacts }: Manifest, givenUp: Publishing['givenUp']): Promise<string> {
   const reservation = reservationKey(source, id)
   if (artifacts.length > 0 || (await store.head(reservation)) || !(await givenUp?.())) return ''
   return `${reservation} is missing, and its run is stale`
 }
 
-/** What the store has otherwise than the manifest names it; empty where it has all. */
+/** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
 async function differences({ store }: OnStore, manifest: Manifest): Promise<string> {
   const wrong = (await checkStored(store, manifest)).filter(({ ok }) => !ok)
   return wrong.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')

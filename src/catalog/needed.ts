@@ -6,7 +6,7 @@ import { parseKey } from './keys.ts'
 import { type CatalogContext, isGone } from './records.ts'
 import { survey } from './survey.ts'
 
-/** The published points that need this one, by id. */
+/** Returns the IDs of the published recovery points that have this one as a parent. */
 export async function neededBy(context: CatalogContext, source: string, id: string): Promise<string[]> {
   const { points, problems } = await survey(context, source)
   const needing = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
@@ -14,8 +14,8 @@ export async function neededBy(context: CatalogContext, source: string, id: stri
 }
 
 /**
- * Those that cannot be trusted and say so: with the public key that was taken out put back they are points again. Nothing
- * is done by their word but to leave a point where it is.
+ * Returns the IDs of untrusted manifests that name `id` as a parent. They become valid again if a removed public key is put back. Reading
+ * them unverified is safe, because the result can only prevent a deletion.
  */
 async function claimedBy({ store }: CatalogContext, problems: readonly Problem[], id: string): Promise<string[]> {
   const claiming: string[] = []
@@ -26,7 +26,7 @@ async function claimedBy({ store }: CatalogContext, problems: readonly Problem[]
   return claiming
 }
 
-/** Deleted since it was listed. */
+/** Treats an object that was deleted after the listing as empty. */
 function gone(error: unknown): Buffer {
   if (isGone(error)) return Buffer.alloc(0)
   throw error
@@ -41,7 +41,7 @@ function parentsIn(manifest: Buffer): unknown[] {
   }
 }
 
-/** Throws POINT_PROTECTED where a published point needs it. */
+/** Throws POINT_PROTECTED if a published recovery point depends on this one. */
 export async function refuseNeeded(context: CatalogContext, source: string, id: string): Promise<void> {
   const children = await neededBy(context, source, id)
   if (children.length === 0) return

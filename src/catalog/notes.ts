@@ -1,4 +1,4 @@
-/** What is said about a recovery point after it was published: proofs, holds and the headers of rotated keys. Appended, never changed. */
+/** Reads and writes annotations: the immutable verification, hold and key rotation records that are added to a published recovery point. */
 import type { z } from 'zod'
 import { HoldfastError } from '../core/errors.ts'
 import { type Hold, holdSchema, type KeyNote, keyNoteSchema, type Proof, proofSchema } from '../core/records.ts'
@@ -13,22 +13,22 @@ interface Note {
 }
 type Reading = Pick<CatalogContext, 'store' | 'verifier'>
 
-/** Returns the key. The same proof again finds itself. */
+/** Stores a verification record and returns its key. Idempotent. */
 export function appendProof(context: CatalogContext, proof: Proof): Promise<string> {
   return append(context, proofSchema, proof, proofsPrefix(proof.source, proof.id), proof.completedAt)
 }
 
-/** `held: false` releases the holds before it. */
+/** Stores a hold record and returns its key. A record with `held: false` releases earlier holds. */
 export function addHold(context: CatalogContext, hold: Hold): Promise<string> {
   return append(context, holdSchema, hold, holdsPrefix(hold.source, hold.id), hold.at)
 }
 
-/** From now on the point opens for the recipients of the note as well. */
+/** Stores a key rotation record, which lets its recipients decrypt the recovery point too. */
 export function addKeys(context: CatalogContext, note: KeyNote): Promise<string> {
   return append(context, keyNoteSchema, note, rotationsPrefix(note.source, note.id), note.at)
 }
 
-/** Oldest first. Throws for one that was altered, signed by a stranger or moved here from another point. */
+/** Returns the verifications of a recovery point, oldest first. Throws if a record was altered, moved or signed with an unknown key. */
 export async function proofsOf(context: Reading, source: string, id: string): Promise<Proof[]> {
   return mapConcurrently(await keysBelow(context, proofsPrefix(source, id)), (key) => readProof(context, source, id, key))
 }
@@ -62,7 +62,9 @@ async function readNote<T extends Note>(context: Reading, schema: z.ZodType<T>, 
   return record
 }
 
-/** An old release under a new name would lift a newer hold. */
+/**
+ * Throws INTEGRITY unless the key matches the signed timestamp. Otherwise, an old release copied to a newer key could lift a later hold.
+ */
 function atItsTime<T>(key: string, prefix: string, at: string, note: T): T {
   const stem = timedKey(prefix, at).replace(/\.json$/, '')
   if (key === `${stem}.json` || key.startsWith(`${stem}-`)) return note

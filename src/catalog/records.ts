@@ -1,4 +1,4 @@
-/** Signed records in a store: written once, and read only if signature, shape and place fit. */
+/** Serializes signed JSON records, and validates their signature and schema when they are read. */
 import type { z } from 'zod'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { readAll, type Reader, type Store } from '../storage/store.ts'
@@ -7,7 +7,7 @@ import type { Signer, Verifier } from './signing.ts'
 
 export interface CatalogContext {
   store: Store
-  /** Without it the catalogue can be read only. */
+  /** If absent, every operation that signs a record throws. */
   signer?: Signer | undefined
   /** Why the configured signing key could not be loaded. Thrown by every write that needs a signature. */
   signerError?: HoldfastError | undefined
@@ -26,13 +26,18 @@ export function requireSigner({ signer, signerError }: CatalogContext): Signer {
   throw signerError ?? new HoldfastError('KEY_MISSING', 'Cannot sign a record: this worker has no signing key', { next })
 }
 
-/** The bytes that are stored for a record. Throws KEY_MISSING where this worker has no signing key. */
+/**
+ * Validates and signs a record.
+ *
+ * @returns The bytes to store, their BLAKE3 digest and the signed record.
+ * @throws KEY_MISSING if this worker has no signing key.
+ */
 export function seal<T extends object>(
   context: CatalogContext,
   schema: z.ZodType<T>,
   record: T,
 ): { bytes: Buffer; digest: string; signed: T } {
-  // As a reader will see it: without undefined fields, and refused now rather than at the restore.
+  // Validate the JSON form that readers will see, so that a bad record fails now and not during a restore.
   const signed = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
   const bytes = canonicalBytes(signed)
   return { bytes, digest: digestOf(bytes), signed }
@@ -53,12 +58,16 @@ export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ wri
   }
 }
 
-/** Reads and checks a record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY, each naming the key. */
+/**
+ * Reads a record and validates its signature and schema.
+ *
+ * @throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY.
+ */
 export async function readRecord<T>(context: { store: Reader; verifier: Verifier }, schema: z.ZodType<T>, key: string): Promise<Signed<T>> {
   return openRecord(context.verifier, schema, key, await readAll(context.store, key))
 }
 
-/** The same for bytes that were read already. */
+/** Like `readRecord`, for bytes that were already read. `key` is used in error messages. */
 export function openRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer): Signed<T> {
   const json = parse(key, bytes)
   verifier.verify(json, key)
@@ -73,10 +82,10 @@ export function openRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: str
   return { record: parsed.data, digest: digestOf(bytes) }
 }
 
-/** Never there, or deleted between a listing and now. */
+/** Returns true for a NOT_FOUND error, for example if an object was deleted after it was listed. */
 export const isGone = (error: unknown): error is HoldfastError => error instanceof HoldfastError && error.code === 'NOT_FOUND'
 
-/** For a record that stands where it does not belong. */
+/** Creates the INTEGRITY error for a record whose content does not match its key. */
 export function misplaced(key: string, why: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `${key} is in the wrong place: ${why}`, { object: key })
 }

@@ -1,6 +1,7 @@
 /**
- * Taking a recovery point away. The manifest goes first: from then on it is no point, whatever happens to the rest, and
- * never one that is listed and cannot be restored.
+ * Deletes recovery points that are neither on hold nor needed by others.
+ *
+ * The manifest is deleted first, so an interruption never leaves a listed recovery point that cannot be restored.
  */
 import { HoldfastError } from '../core/errors.ts'
 import { type ObjectInfo, readAll } from '../storage/store.ts'
@@ -12,16 +13,17 @@ import { hasManualHold } from './summary.ts'
 
 export interface Removed {
   deleted: string[]
-  /** Kept by the store until their retention ends; a later sweep takes them. */
+  /** Keys that are under object lock. A later orphan sweep deletes them after the lock expires. */
   locked: string[]
 }
 
 const ORDER: PointKey['kind'][] = ['manifest', 'reservation', 'other', 'data', 'proof', 'hold', 'keys']
 
 /**
- * Deletes the point. Safe to repeat after any interruption. A locked manifest is left with everything else; of others
- * that are locked the rest goes. Throws POINT_PROTECTED for a held point, and for one that another needs. What nobody
- * published is discard's to remove.
+ * Deletes a recovery point. Idempotent. If the manifest is locked, nothing is deleted; other locked objects are skipped.
+ *
+ * @throws POINT_PROTECTED if the recovery point is on hold or another one depends on it.
+ * @throws NOT_FOUND if it is reserved but unpublished. Use `discardUnpublished` in that case.
  */
 export async function deletePoint(context: CatalogContext, source: string, id: string): Promise<Removed> {
   const objects = await objectsOf(context, source, id)
@@ -47,8 +49,8 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
     objects.filter(({ kind }) => kind === 'manifest'),
   )
   if (manifest.locked.length > 0) return manifest
-  // A point that builds on this one may be published at this very moment: whoever publishes looks at the objects after its
-  // manifest stands, this looks for such a manifest before the objects go.
+  // A dependent recovery point may be published concurrently. The publisher checks the objects after writing its manifest, and this code
+  // checks for such a manifest before deleting the objects.
   await refuseNeeded(context, source, id).catch(async (error: unknown) => {
     await context.store.put(key, bytes, { ifAbsent: true })
     throw error
@@ -61,8 +63,8 @@ export async function deletePoint(context: CatalogContext, source: string, id: s
 }
 
 /**
- * Removes what a run left that did not publish: uploads, objects, the reservation. A published point is left alone; one
- * that a straggler published meanwhile goes as well, for its objects are gone.
+ * Deletes the uploads, objects and reservation of a backup that was not published. Does nothing if it already has a manifest. A manifest
+ * that a stale attempt publishes during the deletion is deleted too, because its objects are gone.
  */
 export async function discard(context: Pick<CatalogContext, 'store'>, source: string, id: string): Promise<Removed> {
   const objects = await objectsOf(context, source, id)
@@ -75,7 +77,7 @@ export async function discard(context: Pick<CatalogContext, 'store'>, source: st
   return { deleted: [...removed.deleted, ...again.deleted], locked: [...new Set([...removed.locked, ...again.locked])] }
 }
 
-/** Deletes in the order that keeps every intermediate state honest. */
+/** Deletes the objects, starting with the manifest. Stops if the manifest is locked. */
 export async function remove({ store }: Pick<CatalogContext, 'store'>, objects: PointObject[]): Promise<Removed> {
   const removed: Removed = { deleted: [], locked: [] }
   const inOrder = [...objects].sort((a, b) => ORDER.indexOf(a.kind) - ORDER.indexOf(b.kind))

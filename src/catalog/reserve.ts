@@ -1,4 +1,4 @@
-/** Ids that nobody else uses: two runs of one second must not write below one id. */
+/** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
 import { HoldfastError } from '../core/errors.ts'
 import { type PointKind, pointId } from '../core/ids.ts'
 import { readAll } from '../storage/store.ts'
@@ -8,8 +8,8 @@ import { type CatalogContext, isGone } from './records.ts'
 const MOST = 100
 
 /**
- * An id of that moment with nothing below it, now marked as taken. The same owner, a run that asks again after its reply
- * was lost, gets the same id.
+ * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs. A retry by the same
+ * owner gets the same ID.
  */
 export async function reserveId(
   { store }: Pick<CatalogContext, 'store'>,
@@ -44,7 +44,7 @@ export async function reserveId(
   })
 }
 
-/** A published point has no reservation any more, a half-deleted one neither. */
+/** Returns true if other objects exist under the ID. Published and partly deleted recovery points have no reservation. */
 async function isUsed(store: CatalogContext['store'], prefix: string, reservation: string): Promise<boolean> {
   for await (const { key } of store.list(prefix)) if (key !== reservation) return true
   return false

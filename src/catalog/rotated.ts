@@ -10,7 +10,10 @@ import type { CatalogContext } from './records.ts'
 type Reading = Pick<CatalogContext, 'store' | 'verifier'>
 type Headers = ReadonlyMap<string, string>
 
-/** A note is looked for beside the point that the object is of, and read only when it is wanted; each once. */
+/**
+ * Creates a lookup for the rotated age headers of artifacts. It reads the annotations of the recovery point that owns the object, lazily
+ * and at most once.
+ */
 export function createHeaders(context: Reading): HeadersOf {
   const points = new Map<string, Promise<(() => Promise<Headers>)[]>>()
   return async ({ key }) => {
@@ -33,12 +36,12 @@ async function notesBelow(context: Reading, { source, id }: { source: string; id
 
 const headersIn = ({ headers }: KeyNote): Headers => new Map(headers.map(({ key, header }) => [key, header]))
 
-/** Whom the point's own objects open for: those that they were stored for, which stays so, and those of its notes. */
+/** Returns the recipients that can decrypt a recovery point's own objects: the original recipients and all that key rotations added. */
 export function openFor({ encryption }: Pick<Manifest, 'encryption'>, notes: readonly Pick<KeyNote, 'recipients'>[]): string[] {
   return [...new Set([...encryption.recipients, ...notes.flatMap(({ recipients }) => recipients)])]
 }
 
-/** Who reads all of the point: its own objects, and those that it shares. Nobody is named where nothing is encrypted. */
+/** Returns the recipients that can decrypt every artifact, including those shared with parents. Empty if nothing is encrypted. */
 export async function readersOf(context: Reading, manifest: Manifest): Promise<string[]> {
   const encrypted = manifest.artifacts.filter(({ encryption }) => encryption === 'age')
   const owners = [...new Set(encrypted.flatMap(({ key }) => parseKey(key)?.id ?? []))]
@@ -49,7 +52,7 @@ export async function readersOf(context: Reading, manifest: Manifest): Promise<s
   return each.length === 0 ? [] : each.reduce((some, others) => some.filter((one) => others.includes(one)))
 }
 
-/** The artifacts that have keys of their own here; others are objects of the points that this one needs. */
+/** Returns the encrypted artifacts stored under this recovery point, excluding those shared with its parents. */
 export function ownEncrypted({ source, id, artifacts }: Pick<Manifest, 'source' | 'id' | 'artifacts'>): Manifest['artifacts'] {
   const own = dataPrefix(source, id)
   return artifacts.filter(({ key, encryption }) => encryption === 'age' && key.startsWith(own))

@@ -1,4 +1,4 @@
-/** Records of recovery sets. Each stands in every repository that has a point of it: whichever is left knows the whole. */
+/** Reads and writes recovery set records, which are stored in every repository that has a member of the set. */
 import { HoldfastError } from '../core/errors.ts'
 import { type SetRecord, setRecordSchema } from '../core/sets.ts'
 import { ROOT } from './keys.ts'
@@ -7,7 +7,7 @@ import { type CatalogContext, misplaced, readRecord, seal } from './records.ts'
 export const SETS = `${ROOT}sets/`
 const NAME = /^\d{8}_\d{6}_[a-z0-9][a-z0-9_-]*$/
 
-/** `20251018_214530_everything`, in UTC: sorts by time. */
+/** Returns a recovery set ID such as `20251018_214530_everything`. The time is UTC, so IDs sort chronologically. */
 export const setId = (set: string, at: Date): string => `${at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)}_${set}`
 
 function keyOf(id: string): string {
@@ -15,7 +15,7 @@ function keyOf(id: string): string {
   throw new HoldfastError('INPUT_INVALID', `"${id}" is not the id of a recovery set, like 20251018_214530_everything`, { object: id })
 }
 
-/** The same run may repeat it. Throws STORE_CONFLICT where another record has the id. */
+/** Stores a recovery set record. Idempotent within a run. Throws STORE_CONFLICT if another run has used the ID. */
 export async function publishSet(context: CatalogContext, record: SetRecord): Promise<void> {
   const key = keyOf(record.id)
   const { bytes } = seal(context, setRecordSchema, record)
@@ -27,7 +27,7 @@ export async function publishSet(context: CatalogContext, record: SetRecord): Pr
   })
 }
 
-/** Throws NOT_FOUND, SIGNATURE_INVALID, INTEGRITY. */
+/** Reads a recovery set record. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
 export async function readSet(context: Pick<CatalogContext, 'store' | 'verifier'>, id: string): Promise<SetRecord> {
   const key = keyOf(id)
   const { record } = await readRecord(context, setRecordSchema, key)
@@ -35,7 +35,7 @@ export async function readSet(context: Pick<CatalogContext, 'store' | 'verifier'
   return record
 }
 
-/** Newest first; of one set, or of all. */
+/** Lists recovery sets, newest first, optionally filtered by set name. */
 export async function listSets(context: Pick<CatalogContext, 'store' | 'verifier'>, set?: string): Promise<SetRecord[]> {
   const ids: string[] = []
   for await (const { key } of context.store.list(SETS)) ids.push(key.slice(SETS.length).replace(/\.json$/, ''))

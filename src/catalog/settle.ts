@@ -9,8 +9,11 @@ import type { CatalogContext } from './records.ts'
 import { discard, objectsOf, type Removed, remove } from './remove.ts'
 
 /**
- * For a try that has done its last write, and for the run once its point is published: whichever comes later sees what
- * the other left. As long as the reservation stands the run is under way, and nothing is touched.
+ * Deletes leftovers of a backup's attempts: data that the manifest does not list, or everything if no manifest exists. Does nothing while
+ * the reservation exists, because the backup is then still running.
+ *
+ * A stale attempt can keep writing long after its run has ended. Therefore, both the run (after publishing) and each attempt (after its
+ * last write) call this function, and the later call cleans up.
  */
 export async function settle(context: Pick<CatalogContext, 'store' | 'verifier'>, source: string, id: string): Promise<Removed> {
   const { store } = context

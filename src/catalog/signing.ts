@@ -1,4 +1,4 @@
-/** Signatures of records: ed25519 over the canonical bytes of the record without its `signature`. */
+/** Computes the canonical JSON, digests and Ed25519 signatures of records. A signature covers every field except `signature`. */
 import {
   createPrivateKey,
   createPublicKey,
@@ -11,23 +11,29 @@ import { HoldfastError, messageOf } from '../core/errors.ts'
 import { type Signature, signatureSchema } from '../core/records.ts'
 import { canonicalBytes } from './canonical.ts'
 
+/** Signs records with one private key. */
 export interface Signer {
   readonly keyId: string
-  /** The record with its signature; one that is there is replaced. The same record gives the same bytes each time. */
+  /** Returns the record with a new signature, replacing any existing one. Deterministic. */
   sign<T extends object>(record: T): T & { signature: Signature }
 }
 
+/** Checks record signatures against the configured public keys. */
 export interface Verifier {
-  /** Throws SIGNATURE_INVALID, naming the object; returns the id of the key that signed. */
+  /** Returns the ID of the key that signed the record. Throws SIGNATURE_INVALID, with `object` as the record's name in the message. */
   verify(record: object, object: string): string
-  /** Whether there is a public key of that id. */
+  /** Returns true if a public key with this ID is configured. */
   trusts(keyId: string): boolean
 }
 
-/** What precedes the 32 raw bytes in the SubjectPublicKeyInfo of an ed25519 key. */
+/** The DER prefix of the 32 raw key bytes in an Ed25519 SubjectPublicKeyInfo. */
 const SPKI = Buffer.from('302a300506032b6570032100', 'hex')
 
-/** `file` is for messages. */
+/**
+ * Creates a signer. `file` is used only in error messages.
+ *
+ * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
+ */
 export function createSigner({ keyId, privateKeyPem, file }: { keyId: string; privateKeyPem: string; file?: string }): Signer {
   const key = privateKeyOf(privateKeyPem, { keyId, file })
   return {
@@ -40,7 +46,12 @@ export function createSigner({ keyId, privateKeyPem, file }: { keyId: string; pr
   }
 }
 
-/** `publicKeys`: key id to base64 of the raw 32 bytes, as in the config. */
+/**
+ * Creates a verifier.
+ *
+ * @param publicKeys - Maps each key ID to its 32 raw bytes in base64, as in the configuration.
+ * @throws CONFIG_INVALID if a key has the wrong length.
+ */
 export function createVerifier(publicKeys: Record<string, string>): Verifier {
   const keys = new Map(Object.entries(publicKeys).map(([keyId, raw]) => [keyId, publicKeyOf(keyId, raw)]))
   return {
@@ -53,7 +64,7 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
       if (!key) throw invalid(object, `it is signed with the key "${keyId}", which is not among the public keys that were given`)
       const unsigned = withoutSignature(record)
       const isSigned = (bytes: Buffer) => verifyBytes(null, bytes, key, Buffer.from(value, 'base64'))
-      // What was parsed from canonical text is in canonical order already, and ordering it anew takes twenty times as long.
+      // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes 20 times as long.
       if (!isSigned(Buffer.from(JSON.stringify(unsigned))) && !isSigned(canonicalBytes(unsigned)))
         throw invalid(object, `it was changed after it was signed with the key "${keyId}", or another key signed it`)
       return keyId
@@ -61,13 +72,17 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
   }
 }
 
-/** A new key: PKCS#8 PEM for the worker's file, base64 of the raw public key for the config. */
+/** Generates an Ed25519 key pair: a PKCS#8 PEM for the worker's key file, and the raw public key in base64 for the configuration. */
 export function generateSigningKey(): { privateKeyPem: string; publicKey: string } {
   const { privateKey } = generateKeyPairSync('ed25519')
   return { privateKeyPem: privateKey.export({ type: 'pkcs8', format: 'pem' }).toString(), publicKey: publicKeyFor(privateKey) }
 }
 
-/** Base64 of the raw public key that belongs to a private key; `init` and `doctor` compare it with the config. */
+/**
+ * Returns the raw public key of a private key in base64, as the configuration stores it.
+ *
+ * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
+ */
 export function publicKeyOfPem(privateKeyPem: string, named: Named): string {
   return publicKeyFor(privateKeyOf(privateKeyPem, named))
 }
@@ -76,7 +91,7 @@ function publicKeyFor(privateKey: KeyObject): string {
   return createPublicKey(privateKey).export({ type: 'spki', format: 'der' }).subarray(SPKI.length).toString('base64')
 }
 
-/** How messages call a key. */
+/** Identifies a key in error messages. */
 interface Named {
   keyId: string
   file?: string | undefined

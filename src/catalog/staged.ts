@@ -8,24 +8,30 @@ import type { Manifest } from '../core/records.ts'
 import type { Captured } from '../drivers/driver.ts'
 import { readAll, type Store } from '../storage/store.ts'
 
+/** A driver's backup result. It waits in the repository until publication, so that the workflow history carries only a reference to it. */
 export type Staged = Captured & {
   versions: Record<string, string>
   startedAt: string
-  /** Of a backup that was taken earlier; else it is complete when it is published. */
+  /** Set only for imported backups. Other backups complete at the time of publication. */
   completedAt?: string
   adopted?: Manifest['adopted']
 }
 
 export const stagedKey = (source: string, id: string, attempt: number): string => `holdfast/v1/${source}/${id}/capture.${attempt}.json`
 
-/** Resolves to the digest that readStaged wants: nobody may alter it in between and have it signed. */
+/** Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result is never signed. */
 export async function stage(store: Store, place: { source: string; id: string; attempt: number }, captured: Staged): Promise<string> {
   const bytes = Buffer.from(JSON.stringify(captured))
   await store.put(stagedKey(place.source, place.id, place.attempt), bytes, { ifAbsent: false })
   return blake3(bytes).toString('hex')
 }
 
-/** Throws INTEGRITY, and NOT_FOUND where the capture of that attempt never ended. */
+/**
+ * Reads the staged result of a backup attempt.
+ *
+ * @throws NOT_FOUND if the attempt did not finish or its result was deleted.
+ * @throws INTEGRITY if the content does not match the digest.
+ */
 export async function readStaged(store: Store, place: { source: string; id: string; attempt: number; digest: string }): Promise<Staged> {
   const key = stagedKey(place.source, place.id, place.attempt)
   if (!(await store.head(key)))

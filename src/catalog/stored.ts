@@ -3,7 +3,7 @@ import type { Assertion, Manifest } from '../core/records.ts'
 import type { Reader } from '../storage/store.ts'
 import { mapConcurrently } from './concurrent.ts'
 
-/** One assertion for each artifact: its size, and its CRC32 where both the manifest and the store have one. */
+/** Returns one check per artifact without downloading it. Compares the size, and the CRC32 if both the manifest and the store have one. */
 export async function checkStored(store: Pick<Reader, 'head'>, { artifacts }: Pick<Manifest, 'artifacts'>): Promise<Assertion[]> {
   return mapConcurrently(artifacts, async ({ key, storedBytes, storeChecksum }) => {
     const found = await store.head(key)

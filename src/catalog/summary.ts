@@ -5,7 +5,7 @@ import type { Hold, Manifest, PointSummary, Proof } from '../core/records.ts'
 /** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
 export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
-/** Proofs and holds oldest first. */
+/** Builds the listing entry of a recovery point. `proofs` and `holds` must be sorted oldest first. */
 export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): PointSummary {
   const {
     source,
@@ -57,8 +57,10 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
 }
 
 /**
- * The deepest that passed; but a newer failure takes all of them back, and stands until a pass of its depth or a deeper
- * one; a proof without assertions looked at nothing. Where several stand: the depth of the deepest and the time of the newest, which a pass has to outdo.
+ * Combines the verifications of a recovery point into one result, ignoring those without checks.
+ *
+ * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result has their greatest
+ * depth and newest time. Otherwise, it is the deepest pass since the last failure.
  */
 function verdict(proofs: Proof[]): PointSummary['proof'] {
   const all = proofs

@@ -1,4 +1,4 @@
-/** Which recovery points there are. One listing says what stands in the store; the index spares reading what it covers. */
+/** Lists and summarizes recovery points from one store listing, using the index to avoid reading unchanged records. */
 import { isUnsound } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { findShrinkHold } from '../core/shrink.ts'
@@ -12,22 +12,21 @@ import { readHold, readProof } from './notes.ts'
 import { type CatalogContext, isGone, misplaced, writeIfPossible } from './records.ts'
 import { summarise } from './summary.ts'
 
+/** The recovery points of a repository, and the invalid records found while listing them. */
 export interface Survey {
-  /** Oldest first, source by source. Only points whose manifest could be trusted. */
+  /** Recovery points with a valid manifest, sorted by source and then oldest first. */
   points: PointSummary[]
-  /** What could not: altered, planted or misplaced records, each with its key. Never silently left out by a caller. */
+  /** Altered, forged or misplaced records. Callers must report them. */
   problems: Problem[]
 }
 
-/**
- * What the last look found, for a process that looks again and again: the next one reads only what has changed since. It
- * is never needed, and holds nothing that the store does not have.
- */
+/** An optional in-memory cache for processes that list repeatedly. With it, a listing reads only the records that have changed. */
 export interface Seen {
   generation?: Generation
-  /** Points that the index does not cover, by name. */
+  /** Recovery points that are not in the index, by `<source>/<id>`. */
   points: ReadonlyMap<string, Read>
 }
+/** Creates an empty cache to pass to successive `Catalog.survey` calls. */
 export const createSeen = (): Seen => ({ points: new Map() })
 
 interface Found {
@@ -37,7 +36,7 @@ interface Found {
   manifest: ObjectInfo
   proofs: ObjectInfo[]
   holds: ObjectInfo[]
-  /** Of its artifacts; the empty one is the store's usual one. */
+  /** Storage classes of the artifacts. The empty string stands for the default class. */
   classes: Set<string>
 }
 interface Read {
@@ -47,10 +46,10 @@ interface Read {
   problems: Problem[]
 }
 
-/** So many points that the index does not cover are read each time; with more a new generation is written. */
+/** A new index generation is written if more than this many entries are missing or outdated. */
 const UNCOVERED = 16
 
-/** Every point of the source, or of all. A catalogue that can sign keeps the index up to date on the way. */
+/** Lists the recovery points of one source, or of all sources. Also updates the index if the context has a signer. */
 export async function survey(context: CatalogContext, source?: string, seen: Seen = createSeen()): Promise<Survey> {
   const generation = await readGeneration(context, seen.generation)
   const known = new Map(generation.entries.map((entry) => [nameOf(entry.summary), entry]))
@@ -60,7 +59,7 @@ export async function survey(context: CatalogContext, source?: string, seen: See
   for (const point of found) {
     const entry = known.get(point.name)
     const fingerprint = fingerprintOf(point)
-    // A key that is not trusted any more takes its points along, whoever signed the index.
+    // Ignore a cached summary if one of its signing keys is no longer trusted, even if the index itself is valid.
     if (entry?.fingerprint === fingerprint && entry.summary.signers?.every((keyId) => context.verifier.trusts(keyId))) before.push(entry)
     else others.push({ point, fingerprint })
   }
@@ -81,12 +80,12 @@ export async function survey(context: CatalogContext, source?: string, seen: See
 interface Looked {
   generation: Generation
   source: string | undefined
-  /** Of the generation, and still right. */
+  /** Entries of the current generation that are still valid. */
   before: IndexEntry[]
   read: Read[]
 }
 
-/** Writes a new generation where the last one lacks too much. */
+/** Writes a new index generation if too many entries of the current one are missing or outdated. */
 async function keepIndex(context: CatalogContext, { generation, source, before, read }: Looked): Promise<Generation | undefined> {
   const others = source === undefined ? [] : generation.entries.filter(({ summary }) => summary.source !== source)
   const clean = indexable(read)
@@ -96,7 +95,7 @@ async function keepIndex(context: CatalogContext, { generation, source, before, 
   return (await writeIfPossible(() => writeGeneration(context, generation.number + 1, [...others, ...before, ...clean]))).written
 }
 
-/** The same from the records alone, and a new generation of the index made of it. */
+/** Lists all recovery points without using the index, and writes the result as a new generation. */
 export async function rebuildIndex(context: CatalogContext): Promise<Survey> {
   const { number } = await readGeneration(context)
   const read = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point, fingerprintOf(point)))
@@ -120,7 +119,10 @@ async function findPoints(store: Reader, source?: string): Promise<Found[]> {
   return [...folders.values()].filter((folder): folder is Found => folder.manifest !== undefined)
 }
 
-/** A manifest that cannot be trusted is no point; a proof or hold that cannot be trusted does not count. Both are told. */
+/**
+ * Reads the records of a recovery point and reports invalid ones. An invalid manifest yields no entry; an invalid verification or hold is
+ * ignored.
+ */
 async function readPoint(context: CatalogContext, found: Found, fingerprint: string): Promise<Read> {
   const { source, id, name } = found
   const problems: Problem[] = []
@@ -147,12 +149,12 @@ async function readPoint(context: CatalogContext, found: Found, fingerprint: str
   return { name, fingerprint, problems, entry: { fingerprint, summary: summarise(published.manifest, proofs.flat(), holds.flat()) } }
 }
 
-/** Only what is beyond doubt is kept in the index; the rest is read, and told, each time. */
+/** Returns the entries that had no problems. The others stay out of the index so that every listing reports them again. */
 function indexable(read: Read[]): IndexEntry[] {
   return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
 }
 
-/** Counted up where summaries of the same records come out otherwise: those that the index has are made anew. */
+/** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
 const RULES = 4
 
 function fingerprintOf({ manifest, proofs, holds }: Found): string {

@@ -1,13 +1,13 @@
-/** Leftovers of runs that died: objects below an id without a manifest, uploads that nobody completes. */
+/** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
 import { manifestKey, parseKey, sourcePrefix } from './keys.ts'
 import { neededBy } from './needed.ts'
 import type { CatalogContext } from './records.ts'
 import { type PointObject, type Removed, remove } from './remove.ts'
 
 export interface SweepOptions {
-  /** Younger leftovers may belong to a run that is not known here. */
+  /** Newer leftovers are kept, because they may belong to a run that the caller does not know about. */
   olderThan: Date
-  /** Ids that a run is writing or deleting now. */
+  /** IDs of the recovery points that a run is currently writing or deleting. */
   inUse: Iterable<string>
 }
 
@@ -15,7 +15,7 @@ export interface Swept extends Removed {
   abortedUploads: { key: string; id: string }[]
 }
 
-/** Removes the source's leftovers. A point with a manifest is never touched, nor an id in use, nor anything younger. */
+/** Aborts the old uploads of a source and deletes its old objects that have no manifest. Skips the IDs in `inUse`. */
 export async function sweepOrphans(context: CatalogContext, source: string, { olderThan, inUse }: SweepOptions): Promise<Swept> {
   const { store } = context
   const busy = new Set(inUse)
@@ -29,9 +29,9 @@ export async function sweepOrphans(context: CatalogContext, source: string, { ol
   }
   for (const [id, objects] of await unpublished(context, source)) {
     if (busy.has(id) || objects.some(({ modified }) => modified >= olderThan)) continue
-    // Published since the listing: a run that nobody knew of has ended well.
+    // A run that the caller does not know about may have published the manifest since the listing.
     if (await store.head(manifestKey(source, id))) continue
-    // A deletion that was cut short, of a point that another was building on.
+    // An interrupted deletion may have left objects that a newer recovery point depends on.
     if ((await neededBy(context, source, id)).length > 0) continue
     const removed = await remove(context, objects)
     swept.deleted.push(...removed.deleted)

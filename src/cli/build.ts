@@ -1,4 +1,7 @@
-/** A command line of families of commands: documented exit codes, one way to fail. Loads no more than every command needs. */
+/**
+ * Builds a command-line program from command groups, with shared error handling and exit codes. Every command loads this module, so keep
+ * its imports light.
+ */
 import { Command, CommanderError } from 'commander'
 import { DEFAULT_FILE } from '../config/load.ts'
 import { EXIT, HoldfastError } from '../core/errors.ts'
@@ -8,12 +11,12 @@ import { createOutput, type Streams } from './output.ts'
 import { type Failure, failureOfError, plainFailure } from '../runs/plain-failure.ts'
 import { commandOf, troubleFrom } from './words.ts'
 
-/** Makes a command's action of a function that is given the context first; what it resolves with is the exit code. */
+/** Wraps a handler as a Commander action. The handler receives the context as its first argument and may return an exit code. */
 export type Action = <A extends unknown[]>(
   act: (context: CommandContext, ...args: A) => Promise<number> | Promise<void>,
 ) => (...args: A) => Promise<void>
 
-/** Every exit code with its meaning; scripts rely on them. */
+/** The description of each exit code. Scripts rely on these codes. */
 export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {
   ok: 'done',
   failed: 'failed',
@@ -30,15 +33,15 @@ export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {
 const exitLines = (Object.keys(EXIT) as (keyof typeof EXIT)[]).map((name) => `  ${String(EXIT[name]).padStart(3)}  ${EXIT_MEANINGS[name]}`)
 
 export interface Program {
-  /** Never rejects: resolves with the exit code. */
+  /** Runs a command and returns its exit code. Never rejects. */
   run(args: string[]): Promise<number>
   readonly command: Command
 }
 
-/** Adds the commands of one family. */
+/** Registers a group of related commands. */
 export type Family = (program: Command, action: Action) => void
 
-/** The families under their headings in the help. */
+/** Creates a program from command groups. The keys of `groups` are the headings in the help text. */
 export function buildProgram(families: Readonly<Record<string, Family>>, wiring: Wiring, streams?: Streams): Program {
   let exitCode: number = EXIT.ok
   const program = new Command('holdfast')
@@ -90,14 +93,14 @@ async function fail(error: unknown, output: CommandContext['output'], failing: F
   return exitCode
 }
 
-/** What failed; or the exit code of what ended otherwise and has said so. */
+/** Converts an error to a `Failure`. If the user only detached from a run, prints how to resume watching and returns the exit code. */
 async function failureOfCommand(error: unknown, output: CommandContext['output'], program: Command): Promise<Failure | number> {
   if (error instanceof CommanderError) {
     const message = error.code === 'commander.help' ? 'a command is missing' : error.message.replace(/^error: /, '')
     return plainFailure('INPUT_INVALID', message, { next: `${helpFor(program)} --help` })
   }
   if (error instanceof HoldfastError) return failureOfError(error)
-  // What only a command that talks to Temporal throws: its client takes longer to load than most commands to run.
+  // Imported lazily, because loading the Temporal client takes longer than most commands run.
   const [{ Detached }, { failureOf }] = await Promise.all([import('./follow.ts'), import('../runs/failure.ts')])
   if (!(error instanceof Detached)) return failureOf(error)
   const { value, lines } = error.answer()
@@ -105,7 +108,7 @@ async function failureOfCommand(error: unknown, output: CommandContext['output']
   return EXIT.cancelled
 }
 
-/** The command that was being read. */
+/** Returns the command whose `--help` to suggest. */
 function helpFor(program: Command): string {
   const [name] = program.args
   return program.commands.some((command) => command.name() === name) ? `holdfast ${name}` : 'holdfast'

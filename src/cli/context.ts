@@ -1,4 +1,4 @@
-/** What every command is given; the wiring passes in what src/ may not import. */
+/** Defines the context that every command receives, and helpers for shared options. `Wiring` injects the code that src/ may not import. */
 import { userInfo } from 'node:os'
 import type { Client } from '@temporalio/client'
 import { InvalidArgumentError, Option } from 'commander'
@@ -10,36 +10,39 @@ import type { SourceDriver } from '../drivers/driver.ts'
 import type { Store } from '../storage/store.ts'
 import type { Output } from './output.ts'
 
-/** What a command needs without Temporal. */
+/** Direct access to repositories and drivers, without Temporal. */
 export interface OpenedServices {
   store(repository: string): Promise<Store>
   catalog(repository: string): Promise<Catalog>
   driver(source: string): Promise<SourceDriver>
-  /** Without its live side, which may be away. */
+  /** Returns the part of a driver that only reads the repository, so it works while the source is down. */
   repositoryDriver(source: string): Promise<Pick<SourceDriver, 'window'>>
   close(): Promise<void>
 }
 
 export type OpenServices = (config: Config) => OpenedServices | Promise<OpenedServices>
 
+/** Options of `holdfast worker`. */
 export interface ServeOptions {
   configFile: string
   roles: string
   onReady(place: { address: string; roles: string }): void
 }
 
+/** Options of `holdfast dev`. */
 export interface DevOptions {
   configFile: string
-  /** Keeps Temporal's state; in memory without it. */
+  /** The file for Temporal's state. If absent, the state is kept in memory. */
   dbFile?: string
   uiPort?: number
   onReady(place: { address: string; uiUrl: string; pageUrl: string; canAct: boolean; roles: string }): void
 }
 
+/** Implementations that workers/holdfast.ts injects into the CLI. */
 export interface Wiring {
-  /** A worker, until it is told to stop. */
+  /** Runs a worker until the process is stopped. */
   serve(options: ServeOptions): Promise<void>
-  /** A Temporal server and a worker in every role, until it is told to stop. */
+  /** Runs a Temporal server and a worker with all roles until the process is stopped. */
   dev(options: DevOptions): Promise<void>
   openServices: OpenServices
 }
@@ -49,15 +52,20 @@ export interface GlobalOptions {
   json: boolean
 }
 
+/** The first argument of every command handler. */
 export interface CommandContext {
   wiring: Wiring
   options: GlobalOptions
   output: Output
-  /** Set where what was asked for is done with something lacking: the exit code says so. */
+  /** Set if the run ended as degraded. The command then exits with `EXIT.degraded`. */
   lacking?: boolean
 }
 
-/** Runs `use` with the configuration and a client, which is closed afterwards. */
+/**
+ * Runs `use` with a Temporal client and the configuration, and closes the connection afterwards.
+ *
+ * @throws TEMPORAL_UNREACHABLE if the connection fails.
+ */
 export async function withClient<T>({ options }: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
   const [config, { connectClient }] = await Promise.all([loadConfig(options.config), import('../temporal/connection.ts')])
   const client = await connectClient(config.temporal)
@@ -68,7 +76,7 @@ export async function withClient<T>({ options }: CommandContext, use: (client: C
   }
 }
 
-/** Runs `use` with the repositories and drivers themselves: works with Temporal down. */
+/** Runs `use` with direct access to repositories and drivers, and closes them afterwards. Does not need Temporal. */
 export async function withServices<T>(
   { options, wiring }: CommandContext,
   use: (services: OpenedServices, config: Config) => Promise<T>,
@@ -82,10 +90,10 @@ export async function withServices<T>(
   }
 }
 
-/** For an option that may be given again: one that takes all words up to the next would swallow the arguments. */
+/** Parses a repeatable option. Commander's variadic options are not used because they would consume the positional arguments. */
 export const again = (value: string, before: string[] = []): string[] => [...before, value]
 
-/** For an option that knows its words: another one is refused here, before anything is asked of a server. */
+/** Returns an option parser that accepts only the given values, so that a typo fails before any server is contacted. */
 export const oneOf =
   (words: readonly string[]) =>
   (value: string): string => {
@@ -93,27 +101,31 @@ export const oneOf =
     throw new InvalidArgumentError(`one of ${words.join(', ')}`)
   }
 
-/** `least` is 0 where any free one will do. */
+/**
+ * Parses a TCP port. Pass `least: 0` to allow port 0, which selects any free port. `next` is the hint in the error.
+ *
+ * @throws INPUT_INVALID if the text is not a valid port.
+ */
 export function portOf(text: string, { next, least = 1 }: { next: string; least?: number }): number {
   const port = Number(text)
   if (Number.isInteger(port) && port >= least && port < 65_536) return port
   throw new HoldfastError('INPUT_INVALID', `"${text}" is not a port`, { object: text, next })
 }
 
-/** For commands that start a run which takes long. */
+/** The `--detach` option, for commands that start a long run. */
 export const DETACH = ['--detach', 'print the id of the run, and do not wait for it', false] as const
 
-/** What archive storage classes have is read only after somebody asked for it, since that costs. */
+/** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
 export const RETRIEVE = ['--retrieve', 'first retrieve data from an archive storage class, which takes hours', false] as const
 
-/** `--by`: who acts, declared in every run and update; whoever is logged in by default. */
+/** Creates the `--by` option, which names the actor recorded with a run or update. Defaults to the logged-in user. */
 export function byOption(description = 'say who does this; it is recorded'): Option {
   return new Option('--by <name>', description).default(me(), 'the user logged in')
 }
 
 function me(): string {
   try {
-    // Under sudo the person, not root: a second person has to have another name.
+    // Under sudo, use the invoking user instead of root, because two-person approval compares names.
     return process.env['SUDO_USER'] || process.env['USER'] || userInfo().username
   } catch {
     return 'unknown'

@@ -1,4 +1,4 @@
-/** Shows the progress of a run until it ends. Ctrl-C stops only the display, never the run. */
+/** Starts a run and shows its progress until it ends. Ctrl-C stops only the display, never the run. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { type RunView, type StepView, viewQuery } from '../contract/messages.ts'
 import { messageOf } from '../core/errors.ts'
@@ -8,7 +8,7 @@ import { progressIn, progressText } from '../runs/progress.ts'
 
 const LOOK_MS = 500
 
-/** The user stopped looking; the run goes on. */
+/** Thrown if the user interrupts the display. The run continues. */
 export class Detached extends Error {
   readonly workflowId: string
 
@@ -17,7 +17,7 @@ export class Detached extends Error {
     this.workflowId = workflowId
   }
 
-  /** What a command that was left says. */
+  /** Returns the output that tells the user how to watch or stop the run. */
   answer(): { value: object; lines: string[] } {
     const { workflowId } = this
     const follow = `holdfast follow ${shellWord(workflowId)}`
@@ -31,7 +31,11 @@ export class Detached extends Error {
   }
 }
 
-/** Shows each change of the run until it ends; gives its result, throws what it failed with, or Detached. */
+/**
+ * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run.
+ *
+ * @throws Detached if the process receives SIGINT or SIGTERM first.
+ */
 export async function followRun<T>({ output }: CommandContext, handle: WorkflowHandle): Promise<T> {
   const leaving = awaitInterrupt()
   const stop = new AbortController()
@@ -52,11 +56,11 @@ export async function followRun<T>({ output }: CommandContext, handle: WorkflowH
       else if (view && !ended) show(output, view, await progressOf(handle, output.live))
       await Promise.race([new Promise((resolve) => setTimeout(resolve, LOOK_MS)), settled, leaving.promise])
     }
-    // What the last steps came to, between the last look and the end.
+    // Show the steps that finished after the last poll.
     if (ended) showSettled(output, await look(handle, stop.signal))
   } finally {
     leaving.end()
-    // What is still asked would go on after the connection is closed.
+    // Cancel pending requests, which would otherwise continue after the connection is closed.
     stop.abort()
   }
   if (!ended) throw new Detached(handle.workflowId)
@@ -77,7 +81,7 @@ function awaitInterrupt() {
   return {
     promise,
     left: () => left,
-    // Once left, the process is about to end: a signal that comes twice must not end it before it has said how the run is watched.
+    // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to watch the run.
     end: () => {
       if (!left) for (const signal of signals) process.off(signal, leave)
     },
@@ -85,10 +89,10 @@ function awaitInterrupt() {
 }
 
 const NOBODY = 'No worker has taken it yet. To start one: holdfast worker'
-/** A worker answers a query within moments; where none does, the server would keep the question for long. */
+/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
 const ANSWER_MS = 5_000
 
-/** The view of the run; or why there is none, where somebody can do something about it. A stop ends the question, too. */
+/** Queries the state of a run. Returns a message for the user if no worker answers, and undefined for any other error or an abort. */
 async function look(handle: WorkflowHandle, stop: AbortSignal): Promise<RunView | string | undefined> {
   const { connection } = handle.client
   try {
@@ -99,13 +103,15 @@ async function look(handle: WorkflowHandle, stop: AbortSignal): Promise<RunView 
   }
 }
 
-/** In a pipe only that the run waits, and for whom. */
+/**
+ * Returns the progress of the running activities. If the output is not a terminal, returns only activities that wait behind another run.
+ */
 async function progressOf(handle: WorkflowHandle, live: boolean): Promise<string> {
   try {
     const shown = progressIn(await handle.describe()).filter(({ behind }) => live || behind)
     return shown.map(progressText).filter(Boolean).join('; ')
   } catch {
-    // What cannot be shown must not end the command.
+    // Progress is optional, so an error must not fail the command.
     return ''
   }
 }
@@ -124,7 +130,7 @@ export function stepLine({ name, status, seconds, detail }: StepView): string {
   return `  ${status.padEnd(8)} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
 
-/** What the run does now, or whom it waits for. */
+/** Formats the current phase of a run, or the approval or event that it waits for. */
 export function progressLine(view: RunView): string {
   if (view.awaiting) return `waiting for you: ${view.awaiting.what}: ${view.awaiting.why} (${view.awaiting.can.join(', ')})`
   if (view.phase === 'approval' && view.plan) {

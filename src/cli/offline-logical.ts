@@ -1,4 +1,4 @@
-/** The parts of a dump as plain files, and the commands that bring them into a server. */
+/** Downloads the artifacts of a recovery point as plain files, and generates the commands that load them by hand. */
 import { mkdir } from 'node:fs/promises'
 import { dirname, join, relative, resolve } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
@@ -13,6 +13,7 @@ export interface IntoFolder {
   onProgress(progress: Progress): void
 }
 
+/** Decrypts the artifacts into a directory. Returns the paths and the commands to run next. */
 export async function restoreFiles(
   manifest: Manifest,
   source: ArtifactSource,
@@ -53,7 +54,7 @@ interface Recorded {
 const SERVER =
   '# Set PGHOST, PGPORT and PGUSER to a superuser of the new server, then run these commands as the owner of the files. Errors about existing roles are harmless'
 
-/** To be typed in order, with PGHOST, PGUSER and the like set to the new server. */
+/** Returns the commands that load a PostgreSQL dump, in order. They expect PGHOST, PGPORT and PGUSER to point to the new server. */
 export function commandsFor(manifest: Pick<Manifest, 'artifacts' | 'consistency'>, into: string): string[] {
   const { artifacts, consistency } = manifest
   const { database, selection } = consistency as Recorded

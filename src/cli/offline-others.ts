@@ -3,11 +3,11 @@ import { join } from 'node:path'
 import type { Manifest } from '../core/records.ts'
 import { shellWord } from '../core/shell.ts'
 
-/** What every driver's page has. */
+/** The heading of the manual restore section in every driver's README. */
 export const BY_HAND = 'By hand, with Holdfast gone'
 const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
 
-/** To be typed in order, by root where owners are wanted. */
+/** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */
 function nextOfFiles({ artifacts }: Manifest, into: string): string[] {
   const found = artifacts.find(({ role }) => role === 'tree')
   if (!found) return []
@@ -17,7 +17,7 @@ function nextOfFiles({ artifacts }: Manifest, into: string): string[] {
   return [`mkdir ${tree}`, open]
 }
 
-/** The program stands in holdfast.yaml, or with whoever built the store. */
+/** The restore program is defined in holdfast.yaml, which is not available offline, so the instruction has a placeholder. */
 const nextOfCommand = (_: Manifest, into: string): string[] => [
   `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${shellWord(join(into, 'data'))}`,
 ]
@@ -28,7 +28,7 @@ const OWN: Readonly<Record<string, (manifest: Manifest, into: string) => string[
   'postgres-basebackup': nextOfCluster,
 }
 
-/** In the words of the driver's page where more than one program has a part in it. */
+/** Returns the manual steps for a recovery point that is not a PostgreSQL dump. Falls back to a reference to the driver's README. */
 export const nextOfOthers = (manifest: Manifest, into: string): string[] =>
   OWN[manifest.driver]?.(manifest, into) ?? [
     `# The decrypted files are in ${shellWord(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${BY_HAND}"`,

@@ -1,4 +1,7 @@
-/** A physical point on a host that knows nothing of its source: the engine configured from the manifest, the files laid out. */
+/**
+ * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the commands that start the
+ * cluster.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
@@ -16,11 +19,11 @@ import { completeConfiguration, PORT, startCommands } from './offline-start.ts'
 
 export interface Physical extends IntoFolder {
   signal: AbortSignal
-  /** By the engine's own names, over what the manifest says. */
+  /** pgBackRest options that override those in the manifest. */
   settings: Record<string, string>
 }
 
-/** A data directory that replays to the end of the archive and takes writes once it is started; nothing is started here. */
+/** Prepares a data directory without starting it. Once started, the cluster replays all archived WAL and then accepts writes. */
 export async function restoreCluster(
   manifest: Manifest,
   source: ArtifactSource,
@@ -52,7 +55,7 @@ export async function restoreCluster(
     ...(await completeConfiguration({ dataDir, user })),
     restore_command: guard(engine.restoreCommand({ dataDir, workDir })),
     recovery_target_timeline: 'latest',
-    // The old stanza stays as it was, whatever becomes of this copy.
+    // The restored cluster must never write to the original stanza.
     archive_mode: 'off',
     ...ALONE,
     unix_socket_directories: socketDirOf(into),
@@ -64,7 +67,7 @@ export async function restoreCluster(
   return { files: [dataDir, configFile], next: await startCommands({ dataDir, into, user }) }
 }
 
-/** The source's own postgresql.conf may hold for it: until somebody wants it to, the copy writes to nothing outside of its folder. */
+/** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
 const ALONE = {
   logging_collector: 'off',
   log_destination: 'stderr',
@@ -73,7 +76,7 @@ const ALONE = {
   max_logical_replication_workers: '0',
 }
 
-/** Keys of the store, by the names that its own tools know. */
+/** Maps the standard AWS environment variables to pgBackRest options for an S3 repository. */
 function fromEnvironment(reference: Reference): Record<string, string> {
   const repository = (reference['repository'] ?? {}) as Record<string, string>
   if (repository['repo1-type'] !== 's3') return {}
@@ -86,7 +89,7 @@ function fromEnvironment(reference: Reference): Record<string, string> {
   }
 }
 
-/** Read into memory and given to the engine's configuration, which only its user may read. */
+/** Reads the repository passphrase into memory. It is written only to the pgBackRest configuration, which other users cannot read. */
 async function passphraseOf(manifest: Manifest, source: ArtifactSource): Promise<{ passphrase?: string }> {
   const artifact = manifest.artifacts.find(({ role }) => role === 'passphrase')
   if (!artifact) return {}

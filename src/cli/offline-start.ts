@@ -8,7 +8,7 @@ import { programsFor } from '../drivers/postgres-common/programs.ts'
 import { readControlData, settingsToFollow } from '../drivers/postgres-physical/controldata.ts'
 import { shellWord } from '../core/shell.ts'
 
-/** Whatever the source listened on: the copy's socket lies in a folder of its own. */
+/** The port cannot conflict with another server, because the socket has a private directory. */
 export const PORT = '5432'
 
 export interface Restored {
@@ -17,7 +17,7 @@ export interface Restored {
   user: string | undefined
 }
 
-/** To be typed in order. */
+/** Returns the commands that start the cluster and connect to it, in order. */
 export async function startCommands({ dataDir, into, user }: Restored): Promise<string[]> {
   const as = user ? `runuser -u ${user} -- ` : ''
   const major = await majorOf(dataDir)
@@ -44,8 +44,9 @@ const FILES = {
 }
 
 /**
- * Debian keeps a cluster's configuration out of its data directory, and no server starts without one. Gives the settings
- * that must not be smaller than the source's were.
+ * Creates missing configuration files. Debian keeps them outside the data directory, so a backup may lack them.
+ *
+ * @returns The settings that must be at least as large as on the source. Empty if the backup includes postgresql.conf.
  */
 export async function completeConfiguration({ dataDir, user }: Pick<Restored, 'dataDir' | 'user'>): Promise<Record<string, string>> {
   const whole = await isThere(join(dataDir, 'postgresql.conf'))
@@ -55,7 +56,7 @@ export async function completeConfiguration({ dataDir, user }: Pick<Restored, 'd
     await writeFile(file, text, { mode: 0o600 })
     if (user) await giveTo(user, file)
   }
-  // The source's own file may name the folders of the source, and a server would work on those.
+  // The source's postgresql.conf may point to the source's directories, which the restored server must not use.
   if (whole) await appendFile(join(dataDir, 'postgresql.conf'), `\n# added by the restore\n${placesIn(dataDir)}`)
   const binDir = whole ? undefined : await programsOf(await majorOf(dataDir))
   return binDir ? settingsToFollow(await readControlData({ dataDir, binDir })) : {}

@@ -1,4 +1,4 @@
-/** Recovery with nothing but a bare repository and a key: no Temporal, no configuration, no worker. */
+/** Implements `restore --offline`, which needs only a repository and keys: no Temporal, configuration or worker. */
 import { mkdir, rm } from 'node:fs/promises'
 import { resolve } from 'node:path'
 import { omissionWarnings } from '../core/omissions.ts'
@@ -17,15 +17,15 @@ import { restoreCluster } from './offline-physical.ts'
 
 export interface OfflineRequest {
   source: string
-  /** An id, or `latest`. */
+  /** A recovery point ID, or `latest`. */
   point: string
   repository: string
   identityFile: string
-  /** A folder that is not there yet. */
+  /** The target directory, which must not exist. */
   into: string
-  /** Each `id=base64`. */
+  /** Trusted signing keys, each as `id=base64`. */
   publicKeys: string[]
-  /** Each `name=value`, over what a physical point says of its engine's repository. */
+  /** pgBackRest options, each as `name=value`, that override those stored with a physical recovery point. */
   engineSettings: string[]
   signal: AbortSignal
   onProgress(progress: Progress): void
@@ -35,11 +35,18 @@ export interface OfflineResult {
   id: string
   files: string[]
   warnings: string[]
-  /** What to type next, in order. */
+  /** The commands to run next, in order. */
   next: string[]
 }
 
-/** Leaves nothing behind where it fails. */
+/**
+ * Restores a recovery point into a new directory. Removes the directory if the restore fails.
+ *
+ * @throws INPUT_INVALID if an argument is malformed or the directory cannot be created.
+ * @throws NOT_FOUND if the recovery point does not exist.
+ * @throws SIGNATURE_INVALID if the given keys signed no recovery point of the source.
+ * @throws INTEGRITY if an artifact is missing or damaged.
+ */
 export async function restoreOffline(request: OfflineRequest): Promise<OfflineResult> {
   const { source, repository, identityFile, signal } = request
   const into = resolve(request.into)
@@ -79,7 +86,10 @@ export async function restoreOffline(request: OfflineRequest): Promise<OfflineRe
   }
 }
 
-/** `folder:/path`, `ssh://user@host:port/path`, or `s3://bucket/prefix` with AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE from the environment. */
+/**
+ * Parses `folder:/path`, `ssh://user@host:port/path` or `s3://bucket/prefix`. For S3, reads AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE
+ * from the environment.
+ */
 export function parseRepository(url: string): RepositoryConfig {
   if (url.startsWith('folder:')) return { type: 'folder', path: resolve(url.slice('folder:'.length)) }
   const [, user, host, port, path] = /^ssh:\/\/(?:([^@/]+)@)?([^@/:]+)(?::(\d+))?(\/.+)$/.exec(url) ?? []
@@ -104,7 +114,10 @@ export function parseRepository(url: string): RepositoryConfig {
   }
 }
 
-/** Given without its id, the `=` that ends a base64 would part them: no message says its text, which may be the wrong key. */
+/**
+ * Parses `id=base64` arguments. Without an ID, base64 padding would be mistaken for the separator. The error omits the value, which could
+ * be a private key.
+ */
 function keysOf(words: string[]): Record<string, string> {
   for (const word of words) {
     if (/^[^=]+=[^=]/.test(word)) continue
@@ -131,10 +144,12 @@ function pairsOf(words: string[], option: string, example: string): Record<strin
 }
 
 const LOOK = 'check the address: the repository must have a folder holdfast/v1/'
-/** So many ids are shown to who named one that is not there. */
+/** The number of IDs to suggest if the requested recovery point does not exist. */
 const SHOWN = 5
 
-/** The point asked for; the newest sound one of those that the keys signed where it is `latest`. */
+/**
+ * Reads the manifest of the requested recovery point. For `latest`, applies the default restore selection to the trusted recovery points.
+ */
 async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
   if (point !== 'latest') return { manifest: await named(catalog, request), warnings: [] }
@@ -158,7 +173,7 @@ async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ mani
   })
 }
 
-/** No configuration is here for `holdfast list`: where the id is wrong, the repository says which there are. */
+/** If the ID is unknown, the error suggests existing IDs, because `holdfast list` does not work without a configuration. */
 async function named(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
   try {
     return (await catalog.readManifest(source, point)).manifest

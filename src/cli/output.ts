@@ -1,17 +1,17 @@
-/** What a command says: one JSON document with --json, a live line in a terminal, plain lines in a pipe. */
+/** Writes command output: one JSON document with `--json`, an updating progress line in a terminal, and plain lines in a pipe. */
 import type { Failure } from '../runs/failure.ts'
 
 export interface Output {
   readonly json: boolean
-  /** Somebody looks: a line may be replaced by the next. */
+  /** True in an interactive terminal, where the progress line can be overwritten. */
   readonly live: boolean
-  /** The answer, on stdout, once: the document, or the lines made of it. */
+  /** Writes the result to stdout: `value` with `--json`, otherwise `lines`. Call it once per command. */
   result(value: unknown, lines: readonly (string | undefined)[]): void
-  /** What goes on now. Replaces itself in a terminal; a line of its own in a pipe, each only once. */
+  /** Shows the current activity. A terminal overwrites the previous progress line; a pipe receives each distinct line once. */
   progress(line: string): void
-  /** What has happened and stays so; each only once. */
+  /** Prints a permanent line, such as a finished step. Duplicates are skipped. */
   settled(line: string): void
-  /** A line of its own. Like all progress it is on stderr, and left out with --json. */
+  /** Prints a line to stderr. Like all progress output, it is suppressed with `--json`. */
   note(line: string): void
   failure(failure: Failure): void
 }
@@ -51,7 +51,7 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
     progress(text) {
       if (!live) return once(text)
       if (text === shown) return
-      // A line that wraps could not be replaced.
+      // Truncate to the terminal width, because a wrapped line cannot be overwritten.
       const fitting = text.replaceAll(/\s+/g, ' ').slice(0, Math.max(20, (err.columns || 120) - 1))
       err.write(`\r\x1b[K${fitting}`)
       shown = text
@@ -67,7 +67,7 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
   }
 }
 
-/** Rows under a heading, in columns as wide as they need. */
+/** Formats rows as left-aligned columns. The first row determines the number of columns. */
 export function columns(rows: readonly (readonly string[])[]): string[] {
   const widths = (rows[0] ?? []).map((_, column) => Math.max(...rows.map((row) => row[column]?.length ?? 0)))
   return rows.map((row) =>

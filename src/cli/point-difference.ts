@@ -5,7 +5,7 @@ import { type CommandContext, withServices } from './context.ts'
 import { differenceBetween } from '../state/difference.ts'
 import { bytes } from '../core/readable.ts'
 
-/** From the repository alone: the source may be gone, and Temporal down. */
+/** Prints the difference between two recovery points. Reads only the repository, so it works without the source and without Temporal. */
 export async function comparePoints(
   context: CommandContext,
   source: string,
@@ -22,7 +22,7 @@ export async function comparePoints(
   context.output.result(found, differenceLines(found))
 }
 
-/** So many of each: the whole is in the document of --json. */
+/** Maximum number of lines per kind of change. `--json` prints all changes. */
 const SHOWN = 100
 
 export function differenceLines({

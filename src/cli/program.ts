@@ -1,4 +1,4 @@
-/** The whole command line: one file for each family of commands. */
+/** Assembles the complete command-line program from all command groups. */
 import { buildProgram, type Family, type Program } from './build.ts'
 import { addAdoptCommand } from './commands/adopt.ts'
 import { addBackupCommands } from './commands/backup.ts'
@@ -56,4 +56,5 @@ const FAMILIES: Readonly<Record<string, Family>> = {
   ...WAL_FAMILY,
 }
 
+/** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */
 export const createProgram = (wiring: Wiring, streams?: Streams): Program => buildProgram(FAMILIES, wiring, streams)

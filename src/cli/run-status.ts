@@ -6,6 +6,7 @@ import { progressText } from '../runs/progress.ts'
 import { type CommandContext, withClient } from './context.ts'
 import { progressLine, stepLine } from './follow.ts'
 
+/** Prints the state, steps and operator actions of one run, and returns the exit code. */
 export async function runStatus(context: CommandContext, run: string): Promise<number> {
   if (run.trim() === '')
     throw new HoldfastError('INPUT_INVALID', '--run needs the id of a run', {

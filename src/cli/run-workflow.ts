@@ -8,14 +8,19 @@ import { requireValid, startRun } from '../runs/start.ts'
 import { type CommandContext, withClient } from './context.ts'
 import { followRun } from './follow.ts'
 
-/** Starts the workflow; resolves with its result, or with its id where it is not followed. Throws what the run failed with. */
+/**
+ * Starts a workflow and follows it to its end. With `detach`, returns only the workflow ID. Rethrows the failure of the run.
+ *
+ * @throws INPUT_INVALID if the input does not match the workflow's schema.
+ * @throws Detached if the user presses Ctrl-C.
+ */
 export async function runWorkflow<T extends WorkflowType>(
   context: CommandContext,
   type: T,
   input: Record<string, unknown>,
   { detach = false }: { detach?: boolean } = {},
 ): Promise<{ workflowId: string; result?: WorkflowResult<T> }> {
-  // Before a connection is made: what is wrong here needs no server to be said.
+  // Validate before connecting, so that invalid input is reported even if Temporal is down.
   requireValid(type, input)
   return withClient(context, async (client) => {
     const handle = await startRun(client, type, input)
@@ -26,7 +31,7 @@ export async function runWorkflow<T extends WorkflowType>(
   })
 }
 
-/** The result of a run that is followed to its end; where something is lacking, the exit code will say so. */
+/** Follows a run to its end and returns its result. Sets `context.lacking` if the run ended as degraded. */
 export async function endOf<T>(context: CommandContext, handle: WorkflowHandle): Promise<T & Partial<Ended>> {
   const result = await followRun<T & Partial<Ended>>(context, handle)
   if (result?.recordMissing !== undefined)
@@ -35,6 +40,6 @@ export async function endOf<T>(context: CommandContext, handle: WorkflowHandle):
   return result
 }
 
-/** Retention ends with a report for each source. */
+/** The retention workflow returns an array with one report per source. */
 const isLacking = (result: Partial<Ended> | undefined | Parameters<typeof fellShort>[0][]): boolean =>
   Array.isArray(result) ? result.some(fellShort) : result?.outcome === 'degraded'

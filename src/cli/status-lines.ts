@@ -1,4 +1,4 @@
-/** How sources, their copies and repositories stand, as lines of a terminal. */
+/** Formats the state of sources, replicas and repositories for the terminal. */
 import { sizeText } from '../core/duration.ts'
 import { bytes, span } from '../core/readable.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
@@ -9,6 +9,7 @@ import type { SourceStats } from '../state/source-stats.ts'
 import type { SourceStatus } from '../state/source-status.ts'
 import { columns } from './output.ts'
 
+/** Formats a table with the health and the newest recovery point of each source. */
 export function statusLines(sources: readonly SourceOverview[]): string[] {
   const rows = sources.map((s) => [
     s.source,
@@ -35,7 +36,7 @@ export function verdictLines(overview: Overview): string[] {
   return [...lines, headlineOf(overview)]
 }
 
-/** What would be lost and how long a restore takes, of a source with objectives; loudly where one is missed. */
+/** Formats the potential data loss and restore time next to the objectives. Returns no lines for a source without objectives. */
 export function objectiveLines(status: SourceStatus): string[] {
   const { source, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds } = status
   const value = (seconds: number | undefined) => (seconds === undefined ? 'unknown' : span(seconds))
@@ -46,7 +47,7 @@ export function objectiveLines(status: SourceStatus): string[] {
   return said.length === 0 ? [] : [`${missedText(status) === undefined ? '' : 'OBJECTIVE MISSED '}${source}: ${said.join(', ')}`]
 }
 
-/** The points of a repository beside its limit, loudly where they are beyond it. */
+/** Formats the usage and limits of a repository, with a prefix if a limit is exceeded. */
 export function fillLine({ repository, usedBytes, warnBytes, capBytes, state }: RepositoryFill): string {
   const loud = { ok: '', warn: 'FILLING ', full: 'FULL ' }[state]
   const limits = [
@@ -56,7 +57,7 @@ export function fillLine({ repository, usedBytes, warnBytes, capBytes, state }: 
   return `${loud}repository ${repository}: ${[`${sizeText(usedBytes)} of recovery points`, ...limits.filter((text) => text !== false)].join(', ')}`
 }
 
-/** Each stretch that can be recovered to any moment, and each hole in it. */
+/** Formats the point-in-time recovery windows of a source and the gaps in its WAL. */
 export function windowLines({ source, window, windowProblem }: SourceStatus): string[] {
   if (windowProblem) return [`window of ${source}: UNKNOWN: ${windowProblem}`]
   if (!window) return []
@@ -81,6 +82,7 @@ export function windowLines({ source, window, windowProblem }: SourceStatus): st
   ]
 }
 
+/** Formats one line per replica repository of a source. */
 export function copiesLines({ source, copies = [] }: Pick<SourceOverview, 'source' | 'copies'>): string[] {
   return copies.map(({ repository, points, newest, ageHours = 0 }) =>
     newest
@@ -89,6 +91,7 @@ export function copiesLines({ source, copies = [] }: Pick<SourceOverview, 'sourc
   )
 }
 
+/** Formats the output of `holdfast stats`. */
 export function statsLines(source: string, stats: SourceStats): string[] {
   const kinds = Object.entries(stats.by_type).map(([kind, count]) => `${count} ${kind}`)
   return [

@@ -13,9 +13,9 @@ import { surveyPlaces } from '../state/points.ts'
 interface Wish {
   source: string
   depth: string
-  /** The copies there. */
+  /** If set, verifies the replicas in this repository. */
   repository?: string | undefined
-  /** Points in an archive class as well, each of which is waited for. */
+  /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
   thaw: boolean
 }
 interface Proved {
@@ -26,7 +26,10 @@ interface Proved {
   warnings?: string[]
 }
 
-/** Newest first. Rejects only where no run can be started, or the user turns away. */
+/**
+ * Verifies every unverified recovery point of a source, newest first, and returns the exit code. A failed verification does not stop the
+ * others, but an unreachable Temporal server or Ctrl-C does.
+ */
 export async function verifyUnproved(context: CommandContext, wish: Wish, prove: (id: string) => Promise<Proved>): Promise<number> {
   const { source, depth } = wish
   const { points, problems } = await listed(context, wish)
@@ -43,7 +46,7 @@ export async function verifyUnproved(context: CommandContext, wish: Wish, prove:
       const { code, message, next, exitCode: ofOne } = failureOf(error)
       if (error instanceof Detached || code === 'TEMPORAL_UNREACHABLE') throw error
       failed.push({ id, code, message, next })
-      // That a point is no good outweighs that one could not be looked at.
+      // A failed verification takes precedence over a verification that could not run.
       exitCode = [exitCode, ofOne].includes(EXIT.integrity) ? EXIT.integrity : exitCode || ofOne
     }
   }
@@ -68,6 +71,9 @@ function listed(context: CommandContext, { source, repository }: Wish) {
   })
 }
 
-/** To be proved is to be restored: a look is enough only where no more was asked for. A proof that failed is none. */
+/**
+ * Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` both require a verified
+ * restore.
+ */
 const isProved = ({ good, proof }: PointSummary, depth: ProofDepth): boolean =>
   depth === 'restore' || depth === 'full' ? good : proof?.ok === true && depthOf(proof) >= depthOf({ depth })

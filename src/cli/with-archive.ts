@@ -17,7 +17,12 @@ export interface Opened {
   signal: AbortSignal
 }
 
-/** The exit code of `use`; where a signal stopped it, the one that a shell gives for that. Throws NOT_FOUND. */
+/**
+ * Opens the repository of an archive, runs `use`, and closes the repository.
+ *
+ * @returns The exit code of `use`, or 128 plus the signal number if a signal interrupted it.
+ * @throws NOT_FOUND if the archive or its repository is not configured.
+ */
 export async function withArchive(context: CommandContext, archive: string, use: (opened: Opened) => Promise<number>): Promise<number> {
   const config = await loadConfig(context.options.config)
   const { repository: name } = archiveOf(config, archive)
@@ -51,7 +56,10 @@ export function archiveOf({ archives }: Config, name: string): Config['archives'
 
 const STOPS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
-/** The exit code says which signal it was, as a shell does: PostgreSQL tells its own shutdown by it. */
+/**
+ * Turns termination signals into an abort signal. The exit code is 128 plus the signal number, as in a shell, because PostgreSQL uses it to
+ * recognize its own shutdown.
+ */
 function awaitStop(): { signal: AbortSignal; exitCode(): number; end(): void } {
   const stop = new AbortController()
   let number = 0

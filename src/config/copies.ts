@@ -3,6 +3,7 @@ import type { PointKind } from '../core/ids.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { SourceConfig } from './schema.ts'
 
+/** An entry of a source's `copies`: a replica repository, and which recovery points it receives. */
 export interface CopyTarget {
   to: string
   kinds?: PointKind[] | undefined
@@ -12,17 +13,22 @@ export interface CopyTarget {
   verify: 'list' | 'read'
 }
 
-/** In the order in which a restore takes them where the source's own repository is gone. */
+/** Returns the replica repositories of a source with defaults applied, in the order in which a restore falls back to them. */
 export function copiesOf({ copies = [] }: Partial<Pick<SourceConfig, 'copies'>>): CopyTarget[] {
   return copies.map((copy) => (typeof copy === 'string' ? { to: copy, log: true, verify: 'read' } : copy))
 }
 
-/** Where points of the source may be: its own repository, then those of its copies. */
+/** Returns the names of the source's own repository and of its replica repositories, in fallback order. */
 export function repositoriesOf(source: Pick<SourceConfig, 'repository' | 'copies'>): [string, ...string[]] {
   return [source.repository, ...copiesOf(source).map(({ to }) => to)]
 }
 
-/** The same, or the one that is named. Throws NOT_FOUND where no point of the source is ever in that. */
+/**
+ * Returns the repositories to search for a recovery point: `repository` if it is given, otherwise all repositories of the source.
+ *
+ * @param name - The name of the source, for the error message.
+ * @throws NOT_FOUND if the source does not use `repository`.
+ */
 export function placesToLook(
   source: Pick<SourceConfig, 'repository' | 'copies'>,
   name: string,

@@ -1,4 +1,4 @@
-/** Puts what zod found into words of an operator: what is wrong there and what would be right. */
+/** Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and descriptions. */
 import type { z } from 'zod'
 import type { Path, Problem } from './problem.ts'
 import { configSchema } from './schema.ts'
@@ -7,7 +7,7 @@ import { didYouMean } from './suggest.ts'
 
 type Issue = z.core.$ZodIssue
 
-/** The problems that an issue stands for; one for each unknown key. */
+/** Converts a zod issue to problems, one per unknown key. `value` is the whole configuration as written. */
 export function explain(issue: Issue, value: unknown): Problem[] {
   const path = issue.path as Path
   switch (issue.code) {
@@ -48,7 +48,10 @@ function unknownKey(key: string, known: string[]): string {
   return `unknown key;${didYouMean(key, known) || ` known here: ${known.join(', ')}`}`
 }
 
-/** `25` is no duration in quotes either: what the text would have to look like is said at once. */
+/**
+ * Describes a value that should be a string. If quoting it would not help (`25` for a duration), returns the format error of the quoted
+ * value.
+ */
 function notText(path: Path, value: unknown): string {
   const asText = structuredClone(value)
   const holder = valueAt(asText, path.slice(0, -1)) as Record<string | number, unknown>

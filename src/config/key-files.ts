@@ -1,4 +1,4 @@
-/** The files of keys that the configuration or an option names. */
+/** Resolves the encryption and signing keys that the configuration names. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError } from '../core/errors.ts'
 
@@ -7,7 +7,11 @@ const NEXT = {
   'signing key': 'correct signing.privateKeyFile; the file must have the private key of signing.keyId',
 }
 
-/** Throws KEY_MISSING, naming the file. */
+/**
+ * Returns the content of a key file.
+ *
+ * @throws KEY_MISSING if the file cannot be read.
+ */
 export async function readKeyFile(what: keyof typeof NEXT, file: string): Promise<string> {
   try {
     return await readFile(file, 'utf8')

@@ -2,7 +2,7 @@
 import { type Document, isMap, isNode, isPair, isScalar, isSeq, type LineCounter, type Node } from 'yaml'
 import type { Path } from './problem.ts'
 
-/** Line of the key, or of the nearest one above it that is there. */
+/** Returns the line of the key, or of its nearest ancestor if the key is missing. */
 export function lineOf(document: Document, path: Path, lines: LineCounter): number {
   let here: unknown = document.contents
   let offset = startOf(here) ?? 0

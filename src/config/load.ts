@@ -1,4 +1,4 @@
-/** Reads holdfast.yaml. Every problem is told at once, each with its line, its key and what would be right. */
+/** Loads and validates holdfast.yaml, and resolves its relative paths against the directory of the file. */
 import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
@@ -10,7 +10,11 @@ import { strayPaths, withWholePaths } from './paths.ts'
 import { type PlacedProblem, type Problem, pathText } from './problem.ts'
 import { type Config, configSchema } from './schema.ts'
 
-/** With whole paths. Throws CONFIG_INVALID with all problems, also in `details.problems`. */
+/**
+ * Reads a configuration file and makes its local paths absolute.
+ *
+ * @throws CONFIG_INVALID if the file is unreadable or invalid. The message and `details.problems` list all problems with line and key.
+ */
 export async function loadConfig(path: string): Promise<Config> {
   let text: string
   try {
@@ -29,21 +33,21 @@ export async function loadConfig(path: string): Promise<Config> {
   }
   const { config, placed } = read(text, path)
   const folder = dirname(resolve(path))
-  // A default is nobody's mistake.
+  // Only check paths that appear in the file, because a default is not a mistake of the user.
   const stray = await strayPaths(config, folder, (one) => text.includes(one))
   if (stray.length > 0) throw invalid(path, placed(stray))
   return withWholePaths(config, folder)
 }
 
-/** What every command reads where nothing else is said. */
+/** The configuration file that commands read if no other is given. */
 export const DEFAULT_FILE = 'holdfast.yaml'
 
-/** With its paths as they stand; `file` is for messages. No message shows a value that may be a secret. */
+/** Validates configuration text without resolving paths. `file` is only used in messages, which never include a possible secret. */
 export const parseConfig = (text: string, file: string): Config => read(text, file).config
 
 function read(text: string, file: string): { config: Config; placed(problems: Problem[]): PlacedProblem[] } {
   const lines = new LineCounter()
-  // Its pretty errors quote the text, which may hold a secret.
+  // The pretty errors of the YAML parser quote the source text, which may contain a secret.
   const document = parseDocument(text, { lineCounter: lines, prettyErrors: false })
   if (document.errors.length + document.warnings.length > 0) throw invalid(file, notYaml(document, lines, text))
   const value: unknown = document.toJS() ?? {}

@@ -4,23 +4,24 @@ import type { Config, SourceConfig } from './schema.ts'
 
 type From = Pick<Config, 'sources' | 'archives'>
 
-/** The one that is written now, then those of before. */
+/** Returns the names of the source's `holdfast wal-push` archives: the current one first, then the earlier ones. */
 export function archivesOf(source: SourceConfig): string[] {
   const wal = 'wal' in source ? source.wal : undefined
   return wal && 'archive' in wal ? [wal.archive, ...wal.earlier] : []
 }
 
+/** Returns the names of the sources that use the archive. */
 export const ownersOf = ({ sources }: Pick<From, 'sources'>, archive: string): string[] =>
   Object.keys(sources).filter((name) => archivesOf(sources[name] as SourceConfig).includes(archive))
 
-/** What segments of the archive look like where a source says it. */
+/** Returns the pattern of segment names (`wal.names`) that the first source of the archive configures, if any. */
 export function namesIn(config: Pick<From, 'sources'>, archive: string): string | undefined {
   const [owner] = ownersOf(config, archive).map((name) => config.sources[name])
   const wal = owner && 'wal' in owner ? owner.wal : undefined
   return wal && 'names' in wal ? wal.names : undefined
 }
 
-/** Those of the source that have a rule. */
+/** Returns the archives of the source that have a retention period (`keep`). */
 export function keptLogs({ archives }: Pick<From, 'archives'>, source: SourceConfig): { archive: string; keep: string }[] {
   return archivesOf(source).flatMap((archive) => {
     const keep = archives[archive]?.keep
@@ -28,18 +29,21 @@ export function keptLogs({ archives }: Pick<From, 'archives'>, source: SourceCon
   })
 }
 
-/** Those of the source that are copied to the repository. */
+/** Returns the archives of the source that are replicated to the repository `to`. */
 export function copiedLogs({ archives }: Pick<From, 'archives'>, source: SourceConfig, to: string): string[] {
   const wanted = copiesOf(source).some((copy) => copy.to === to && copy.log)
   return wanted ? archivesOf(source).filter((archive) => archives[archive]?.repository !== to) : []
 }
 
-/** The repository of the archive where copies of the points lie there as well: they need no copy of it. */
+/**
+ * Returns the archive's own repository if it is also a replica repository of the source with `log` enabled, otherwise an empty list. The
+ * replicas in that repository use the original archive.
+ */
 export function copiesBeside({ archives }: Pick<From, 'archives'>, source: SourceConfig, archive: string): string[] {
   return copiesOf(source).flatMap(({ to, log }) => (log && archives[archive]?.repository === to ? [to] : []))
 }
 
-/** Where the archive may be found: its own repository, then those that it is copied to. */
+/** Returns the repositories that store the archive: its own repository first, then its replica repositories. */
 export function placesOfLog(config: From, archive: string): string[] {
   const own = config.archives[archive]?.repository
   const sources = ownersOf(config, archive).map((name) => config.sources[name] as SourceConfig)

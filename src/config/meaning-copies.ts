@@ -3,7 +3,7 @@ import type { Path } from './problem.ts'
 
 type Fields = Record<string, unknown>
 
-/** `copies` as they were written; `at` is the source. */
+/** Reports duplicate replica repositories, and sources that cannot be replicated. `at` builds a key path below the source. */
 export function checkCopies(
   { driver, repository }: Fields,
   copies: readonly unknown[],

@@ -6,7 +6,7 @@ import { SCHEDULE_RULES } from './schema/retention.ts'
 
 type Fields = Record<string, unknown>
 
-/** `schedules` and `kinds` as they were written, by their names; `at` is the source. */
+/** Reports retention rules on a schedule that creates no backups, or whose kind also has rules in `retention.kinds`. */
 export function checkScheduleRules(
   schedules: readonly [string, Fields][],
   kinds: Fields,

@@ -6,7 +6,7 @@ import { seconds } from '../core/duration.ts'
 type Fields = Record<string, unknown>
 type Report = (path: Path, message: string) => void
 
-/** A repository as it was written, and the sources that have points in it with their drivers. */
+/** Reports storage class settings that would archive backups that must stay readable, or that S3 cannot carry out. */
 export function checkTransitions(
   { storageClass, transitions, retrieval }: Fields,
   sources: readonly { name: string; driver: unknown }[],

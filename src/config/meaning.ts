@@ -1,6 +1,7 @@
 /**
- * What a shape cannot say: names that must exist, calendars, time zones. Takes the configuration as it was written, so
- * that these problems come together with those of the shape; what has the wrong shape is passed over here.
+ * Semantic validation of the configuration: references between sections, calendars, time zones and conflicting settings.
+ *
+ * It runs on the raw YAML value, so that its problems are reported together with schema errors. Values of the wrong type are skipped.
  */
 import { isMixed } from '../core/age-recipients.ts'
 import { parseCalendar } from '../core/calendar.ts'
@@ -16,6 +17,7 @@ import { didYouMean } from './suggest.ts'
 type Report = (path: Path, message: string) => void
 type Fields = Record<string, unknown>
 
+/** Calls `report` for each semantic problem in the raw configuration. */
 export function checkMeaning(config: unknown, report: Report): void {
   const { repositories, sources, archives, sets, applications, projections, failoverGroups, notifications, encryption, signing } =
     fields(config)
@@ -76,7 +78,7 @@ export function checkMeaning(config: unknown, report: Report): void {
   checkSigning(fields(signing), report)
 }
 
-/** Words that a parser has to understand. */
+/** Reports each string in the list that `parse` rejects. */
 function checkEach(path: Path, words: unknown, parse: (text: string) => unknown, report: Report): void {
   for (const word of list(words)) {
     if (typeof word !== 'string') continue

@@ -1,8 +1,13 @@
-/** What a configuration has under a name that somebody gave. */
+/** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
 import { HoldfastError } from '../core/errors.ts'
 import type { Config, SourceConfig } from './schema.ts'
 
-/** Throws NOT_FOUND for what nobody configured. `what` it is: `source`, `set`. */
+/**
+ * Returns the entry with this name from a section of the configuration.
+ *
+ * @param what - The noun for the error message, such as `source` or `set`.
+ * @throws NOT_FOUND if the section has no such entry.
+ */
 export function named<T>(what: string, all: Readonly<Record<string, T>>, name: string): T {
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
@@ -11,4 +16,9 @@ export function named<T>(what: string, all: Readonly<Record<string, T>>, name: s
   })
 }
 
+/**
+ * Returns the configuration of a source.
+ *
+ * @throws NOT_FOUND if no source has this name.
+ */
 export const sourceOf = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => named('source', sources, name)

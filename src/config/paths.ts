@@ -5,15 +5,15 @@ import type { Path, Problem } from './problem.ts'
 import type { Config } from './schema.ts'
 import { isOwnText, mapFileReferences } from './secrets.ts'
 
-/** Keys whose value is a path of the machine that a worker runs on. */
+/** Matches the keys whose value is a path on the worker's machine. */
 const PATHS = /(File|Dir)$|^pgbackrestConfig$/
-/** Keys of these are names of somebody's own. */
+/** Mappings with user-defined keys. Such a key is not a path setting, even if it ends in `File` or `Dir`. */
 const NAMES = ['publicKeys', 'env', 'config']
 
-/** The configuration with whole paths only. */
+/** Returns the configuration with every local path resolved against `folder`. */
 export const withWholePaths = (config: Config, folder: string): Config => mapPaths(config, (path) => resolve(folder, path)) as Config
 
-/** Paths that lead somewhere from where the program was started, and nowhere from the folder of the configuration. */
+/** Reports relative paths that exist under the working directory, but not under the directory of the configuration file. */
 export async function strayPaths(config: Config, folder: string, isWritten: (path: string) => boolean): Promise<Problem[]> {
   const found: { at: Path; path: string }[] = []
   mapPaths(config, (path, at) => {
@@ -48,6 +48,7 @@ function isPath(at: Path): boolean {
   return PATHS.test(String(at.at(-1))) && !NAMES.includes(String(at.at(-2)))
 }
 
+/** Returns true if the path exists and is accessible to this process. */
 export const isThere = (path: string): Promise<boolean> =>
   access(path).then(
     () => true,

@@ -1,4 +1,4 @@
-/** What is wrong with a configuration, before and after it has a place in the file. */
+/** Problems in a configuration file: their key paths, line numbers and spelling suggestions. */
 export type Path = readonly (string | number)[]
 
 export interface Problem {
@@ -7,11 +7,11 @@ export interface Problem {
 }
 
 export interface PlacedProblem extends Problem {
-  /** Counted from 1. */
+  /** Line number in the file, starting at 1. */
   line: number
 }
 
-/** `sources.orders.tables[0]`. */
+/** Formats a key path like `sources.orders.tables[0]`. */
 export function pathText(path: Path): string {
   return path.reduce<string>((text, word) => (typeof word === 'number' ? `${text}[${word}]` : text ? `${text}.${word}` : word), '')
 }

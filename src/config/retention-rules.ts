@@ -1,4 +1,4 @@
-/** The rules of retention that hold for a source in one repository, wherever its configuration states them. */
+/** Combines the retention settings of a source and of its schedules into the effective rules. */
 import { isDeepStrictEqual } from 'node:util'
 import { kindOfSchedule } from '../core/ids.ts'
 import type { RetentionRules } from '../core/retention.ts'
@@ -7,6 +7,10 @@ import { KEEP_LAST, retention as retentionSchema, usualRetention } from './schem
 
 type Stated = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
 
+/**
+ * Returns the effective retention rules of a source in one repository. An entry in `retention.repositories` replaces the general, per-kind
+ * and per-schedule rules.
+ */
 export function retentionRules(source: Stated & { pitrWindow?: string }, repository: string): RetentionRules {
   const { retention, schedules, pitrWindow } = source
   const { repositories, kinds, ...general } = retention
@@ -19,7 +23,10 @@ export function retentionRules(source: Stated & { pitrWindow?: string }, reposit
   }
 }
 
-/** Each source with the rules that hold for it although nobody asked for them, as they would be written. */
+/**
+ * Returns the retention rules that apply only by default, such as `retention.keepLast: 7`, by source name. Sources without such rules are
+ * omitted.
+ */
 export function rulesByDefault({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
   const found = Object.entries(sources).map(([name, source]) => {
     const { kinds = {}, ...general } = retentionRules(source, source.repository)
@@ -32,13 +39,13 @@ export function rulesByDefault({ sources }: Pick<Config, 'sources'>): Record<str
   return Object.fromEntries(found.filter(([, rules]) => rules.length > 0))
 }
 
-/** Those of kinds are the driver's own where they are what it has for a source that says nothing. */
+/** Sets `byDefault` on the per-kind rules if the source's `retention` equals the default of its driver. */
 function marked(kinds: Stated['retention']['kinds'], { driver, retention }: Stated): RetentionRules['kinds'] {
   if (!isDeepStrictEqual(retention, retentionSchema.parse(usualRetention(driver)))) return kinds
   return Object.fromEntries(Object.entries(kinds).map(([kind, rules]) => [kind, { ...rules, byDefault: true }]))
 }
 
-/** What each schedule says of the points that it makes; a configuration where `kinds` says it too is refused. */
+/** Returns the rules that the schedules define, by kind of recovery point. Validation rejects a kind that is also in `retention.kinds`. */
 function kindsOf(schedules: Stated['schedules']): RetentionRules['kinds'] {
   const own = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
     const kind = kindOfSchedule(name)

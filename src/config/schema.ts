@@ -1,4 +1,4 @@
-/** The one schema of holdfast.yaml. The JSON Schema and the reference page are generated from it. */
+/** The schema of holdfast.yaml. The JSON Schema and the configuration reference are generated from it. */
 import { z } from 'zod'
 import { accessSchema } from './schema/access.ts'
 import { applicationSchema, projectionSchema } from './schema/applications.ts'
@@ -19,7 +19,7 @@ export * from './schema/sets.ts'
 export * from './schema/sources.ts'
 export { duration } from './schema/values.ts'
 
-/** The shape only: names that must exist, calendars and time zones are looked at by meaning.ts. */
+/** Validates structure and types only. References between sections, calendars and time zones are checked in validate.ts. */
 export const configSchema = z.strictObject({
   temporal: z
     .strictObject({
@@ -61,4 +61,5 @@ export const configSchema = z.strictObject({
   access: accessSchema,
   notifications: notificationsSchema.prefault({}),
 })
+/** A parsed configuration with defaults applied. Secret references are not resolved. */
 export type Config = z.infer<typeof configSchema>

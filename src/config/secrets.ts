@@ -1,4 +1,4 @@
-/** References to secrets, resolved in the worker at the last moment, never kept in a configuration. */
+/** Resolves secret references. The worker does this when it needs a value, so resolved secrets are never part of a `Config`. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError } from '../core/errors.ts'
 import { hideSecret } from '../observability/redaction.ts'
@@ -7,8 +7,10 @@ const REFERENCE = /\$\{([^}]*)\}/g
 const KNOWN = /^(env|file):(.+)$/
 
 /**
- * The value with every `${env:NAME}` and `${file:/path}` in it put in place. A value without a reference is taken as it
- * stands. Throws SECRET_MISSING naming the reference, never a value. What it gives is hidden from the logs from then on.
+ * Replaces every `${env:NAME}` and `${file:/path}` in a value. A value without references is returned unchanged. The result is redacted
+ * from all later log output.
+ *
+ * @throws SECRET_MISSING if a reference is malformed, or its target is missing or empty. The error never includes a value.
  */
 export async function resolveSecret(ref: string): Promise<string> {
   const parts: string[] = []
@@ -24,15 +26,15 @@ export async function resolveSecret(ref: string): Promise<string> {
   return value
 }
 
-/** True for a value that stands in the configuration itself, for all who may read that; doctor warns of it. */
+/** True if the value contains no secret reference, so every reader of the configuration can see it. */
 export function isLiteral(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
 
-/** SQL of checks and commands of supervisors may hold ${…} of their own. */
+/** True for keys that hold the user's SQL or commands, in which `${…}` is not a secret reference. */
 export const isOwnText = (key: string): boolean => ['checks', 'supervisor', 'fence'].includes(key)
 
-/** The value with other paths in its references to files. */
+/** Returns the value with `change` applied to the path of each `${file:…}` reference. */
 export const mapFileReferences = (ref: string, change: (path: string) => string): string =>
   ref.replace(REFERENCE, (whole: string, inner: string) => {
     const [, kind, path] = KNOWN.exec(inner) ?? []
@@ -52,7 +54,7 @@ async function lookUp(reference: string, inner: string): Promise<string> {
 
 async function contentOf(reference: string, path: string): Promise<string> {
   try {
-    // Editors and `echo` end a file with a newline that is no part of the secret.
+    // Editors and `echo` append a newline that is not part of the secret.
     return (await readFile(path, 'utf8')).replace(/\r?\n$/, '')
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code

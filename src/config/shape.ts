@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { configSchema } from './schema.ts'
 import type { Path } from './problem.ts'
 
-/** The part of JSON Schema that zod writes for a configuration. */
+/** The subset of JSON Schema that zod generates for the configuration. */
 export interface Shape {
   type?: string
   description?: string
@@ -23,12 +23,12 @@ export interface Shape {
   anyOf?: Shape[]
 }
 
-/** JSON Schema of what an operator writes: what has a default may be left out. */
+/** Returns the JSON Schema of holdfast.yaml as it is written: keys with a default are optional. */
 export function configShape(): Shape {
   return z.toJSONSchema(configSchema, { io: 'input' }) as Shape
 }
 
-/** The shapes that may stand at the path; more than one where the value does not say which it is. */
+/** Returns the schemas that apply at the path. There are several if `value` does not select one variant of a union. */
 export function shapesAt(path: Path, value: unknown): Shape[] {
   let shapes = variants(configShape(), value)
   let here = value
@@ -40,7 +40,7 @@ export function shapesAt(path: Path, value: unknown): Shape[] {
   return shapes
 }
 
-/** The keys that may stand there. */
+/** Returns the keys that are valid at the path. */
 export function keysAt(path: Path, value: unknown): string[] {
   return [
     ...new Set(
@@ -57,7 +57,7 @@ function step(shape: Shape, word: string | number): Shape[] {
   return typeof next === 'object' ? [next] : []
 }
 
-// The variant whose fixed words, as `type: s3`, the value has; all of them where none fits.
+// Selects the variants of a union whose constant, such as `type: s3`, matches the value. Returns all variants if none matches.
 function variants(shape: Shape, value: unknown): Shape[] {
   const all = shape.oneOf ?? shape.anyOf
   if (!all) return [shape]

@@ -5,8 +5,10 @@ import { readKeyFile } from './key-files.ts'
 import type { Config } from './schema.ts'
 
 /**
- * Undefined where this machine signs nothing. Throws KEY_MISSING, and CONFIG_INVALID for a key that is not the one of its id:
- * nobody could verify what it signs.
+ * Returns the signer of this machine, or undefined if no `privateKeyFile` is configured.
+ *
+ * @throws KEY_MISSING if the private key cannot be read.
+ * @throws CONFIG_INVALID if the private key does not match the public key of `keyId`, because its signatures could not be verified.
  */
 export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: Config['signing']): Promise<Signer | undefined> {
   if (!file) return undefined

@@ -1,6 +1,6 @@
 /** The known word that was most likely meant. */
 
-/** ` did you mean "region"?` with its blank, or nothing where no known word is near. */
+/** Returns a suggestion like ` did you mean "region"?` with a leading space, or an empty string if no known word is similar. */
 export function didYouMean(word: string, known: readonly string[]): string {
   const near = known
     .map((name) => ({ name, distance: distance(word.toLowerCase(), name.toLowerCase()) }))
@@ -9,7 +9,7 @@ export function didYouMean(word: string, known: readonly string[]): string {
   return near ? ` did you mean "${near.name}"?` : ''
 }
 
-/** Levenshtein: how many letters differ. */
+/** Returns the Levenshtein distance. */
 function distance(a: string, b: string): number {
   let previous = Array.from({ length: b.length + 1 }, (_, i) => i)
   for (const [i, letter] of [...a].entries()) {

@@ -1,42 +1,46 @@
-/** What the steps of a failover and a failback tell each other and the operator: small, plain, readable in the history. */
+/**
+ * Plans, step results and reports of failover and failback. They are stored in the workflow history, so they must stay small and
+ * JSON-serializable.
+ */
 
-/** `rebuild`: whichever side takes writes goes on, and the other one is made its standby. */
+/** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
 export type PairMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
-/** What moves: computed when the run begins, shown for approval, followed to the letter. */
+/** The plan of a failover or failback. It is computed at the start, shown for approval, and then executed unchanged. */
 export interface PairPlan {
   group: string
   epoch: number
-  /** Site names. */
+  /** `from` and `to` are site names. */
   from: string
   to: string
   fromHost: string
   toHost: string
-  /** The physical source that archives this pair, where there is one. */
+  /** The physical source that archives the WAL of this group, if any. */
   source?: string
-  /** False where the host worker of the old side did not answer in time. */
+  /** False if the host worker of the old primary did not answer in time. */
   fromReachable: boolean
   fromRunning: boolean
   lag: { known: boolean; bytes?: number; seconds?: number; receivedLsn?: string; replayedLsn?: string; primaryLsn?: string; text: string }
-  /** What a failover accepts: one of both. */
+  /** The replication lag that a failover accepts. Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
-  /** Worst first; one with `blocks` refuses the run. */
+  /** Readiness checks, most severe first. A failed check with `blocks` refuses the run. */
   findings: { name: string; ok: boolean; blocks: boolean; detail: string }[]
   text: string[]
   hash: string
   approvals: { count: number; withinMs: number }
-  /** What the whole may take, where the group states it. */
+  /** The recovery time objective, if the group configures one. */
   rtoObjectiveSeconds?: number
-  /** Each traffic record as it was when the plan was made: what is changed from, and what an undo would restore. */
+  /** The DNS records at planning time: the expected values for the update, and the values that a rollback restores. */
   traffic: unknown[]
 }
 
+/** The result of fencing the old primary, so that it accepts no more writes. */
 export interface FenceSummary {
   proved: boolean
   how: 'stop-instance' | 'command' | 'attested'
   clean: boolean
-  /** Where the old side's WAL ends, as its control file says: what the new side must have replayed in a planned switch. */
+  /** End of the old primary's WAL, from its control file. In a planned switchover, the standby must replay up to this position. */
   lsn?: string
   timeline?: number
   killed: number
@@ -46,12 +50,14 @@ export interface FenceSummary {
   seconds: Record<string, number>
 }
 
+/** The result of replaying the remaining WAL on the standby before its promotion. */
 export interface DrainSummary {
   reachable: boolean
   segments: number
   replayedLsn: string
   detail: string
 }
+/** The result of the promotion. `forkLsn` is the position at which the new timeline begins. */
 export interface PromoteSummary {
   timeline: number
   forkLsn: string
@@ -59,22 +65,27 @@ export interface PromoteSummary {
   lastCanary?: string
   seconds: number
 }
+/** The result of pointing the DNS records to the new primary. */
 export interface TrafficSummary {
   changed: boolean
   confirmedBy: string[]
-  /** Resolvers may go on giving the old answer until then. */
+  /** Resolvers may return the old address until this time. */
   oldAnswersUntil: string
   previous: unknown[]
 }
+/** The first successful write on the new primary, and the results of the group's checks. */
 export interface GoodWrite {
   at: string
   site: string
   checks: { name: string; ok: boolean; detail: string }[]
 }
 
+/** The phases of a failover, in order. */
 export const PHASES = ['detect', 'approval', 'fence', 'drain', 'promote', 'traffic', 'firstGoodWrite'] as const
+/** Duration of each phase, in seconds. */
 export type Phases = Record<(typeof PHASES)[number], number>
 
+/** The report of a completed failover. */
 export interface FailoverReport {
   group: string
   mode: 'planned' | 'unplanned'
@@ -82,35 +93,37 @@ export interface FailoverReport {
   to: string
   epoch: number
   rtoSeconds: number
-  /** Where the group states one. */
+  /** Set if the group configures a recovery time objective. */
   rtoObjective?: { seconds: number; met: boolean }
   phases: Phases
   fence: FenceSummary
   fenceProven: boolean
   drain: DrainSummary
   promote: PromoteSummary
-  /** The bound of the loss as far as it is known before the old side's data can be read. */
+  /** Upper bound of the data loss, as far as it is known without reading the old primary's data. */
   loss: { zero: boolean; boundBytes?: number; lastCanary?: string; text: string }
   firstGoodWrite: GoodWrite
-  /** What spoke against the switch when it was approved, and may be to do now, like slots to be made again. */
+  /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
   approvals: string[]
   guaranteesLost: string[]
 }
 
+/** Writes that the old primary committed but did not replicate before the failover. */
 export interface LostWrites {
-  /** False where the old side's WAL cannot be read: then nothing is known, and that is said. */
+  /** False if the old primary's WAL is unreadable, so the loss is unknown. */
   known: boolean
   why?: string
   transactions: number
   tables: { name: string; rows: number; deletes: number }[]
-  /** Keys of the exported rows in the repository. */
+  /** Object keys of the exported rows in the repository. */
   exported: string[]
   bytes: number
-  /** What of it could not be exported; none where all was. */
+  /** Describes the writes that could not be exported. Absent if the export is complete. */
   warnings?: string[]
 }
 
+/** The report of a completed failback. */
 export interface FailbackReport {
   group: string
   from: string
@@ -118,7 +131,7 @@ export interface FailbackReport {
   method: 'rewind' | 'reclone'
   methodReason?: string
   lost: LostWrites
-  /** The folder with the old data of the home side, where it stays because not all of it was exported. */
+  /** The old data directory of the original primary, if it was kept because the export is incomplete. */
   kept?: string
   switch: Omit<FailoverReport, 'approvals' | 'guaranteesLost'>
   streaming: boolean
@@ -129,23 +142,24 @@ export interface FailbackReport {
   guaranteesLost: string[]
 }
 
-/** `none`: it streamed already, and nothing was changed. */
+/** How a standby was rebuilt. `none` means that it was already streaming and was not changed. */
 export type RebuildMethod = 'none' | 'rewind' | 'reclone'
 
+/** The report of a standby rebuild. */
 export interface StandbyReport {
   group: string
   primary: string
   standby: string
   method: RebuildMethod
   methodReason?: string
-  /** What only it had; a standby has nothing of its own. */
+  /** Writes that only the rebuilt site had. There are none if it was already a standby. */
   lost: LostWrites
-  /** The folder with its old data, where it stays because not all of it was exported. */
+  /** Its old data directory, if it was kept because the export is incomplete. */
   kept?: string
   seconds: number
 }
 
-/** One side as its own host sees it; `reachable: false` where that host's worker did not answer in time. */
+/** The state of one site as its host worker reports it. `reachable` is false if that worker did not answer in time. */
 export interface SiteFacts {
   reachable: boolean
   running: boolean
@@ -155,16 +169,16 @@ export interface SiteFacts {
   lsn?: string
   pinned: boolean
   epoch: number
-  /** synchronous_standby_names, where it is set. */
+  /** The value of `synchronous_standby_names`, if it is set. */
   waitsFor?: string
-  /** False where pg_wal cannot be read, as after a lost disk. */
+  /** False if pg_wal is unreadable, for example after a disk failure. */
   walReadable: boolean
-  /** True for a standby that streams already. */
+  /** True for a standby that is streaming. */
   streaming: boolean
-  /** Replication slots on its disk; undefined where nobody could look. */
+  /** The replication slots on disk. Undefined if they could not be listed. */
   slots?: { name: string; kind: 'logical' | 'physical'; synced: boolean }[]
-  /** wal_level as its control file has it: with `logical` there may be consumers of changes. */
+  /** `wal_level` from the control file. With `logical`, the site may have logical replication consumers. */
   walLevel?: string
-  /** Where its server answers, although the worker on its host does not. */
+  /** The address at which the server still answers, although its host worker does not. */
   listensAt?: string
 }

@@ -1,4 +1,7 @@
-/** Inputs of the workflows, validated first thing in each run. Names of the config only: no secrets, no connection strings. */
+/**
+ * Input schemas of the workflows, which each run validates first. Inputs refer to the configuration by name and never contain secrets or
+ * connection strings.
+ */
 import { z } from 'zod'
 import { POINT_KINDS, PROOF_DEPTHS } from './vocabulary.ts'
 
@@ -17,7 +20,7 @@ const TIMELINE = 'a timeline must be a whole number from 1, like 2'
 
 const SEQUENCE = 'a sequence must be the whole number of an event, like 12345'
 
-/** Where a point-in-time recovery stops. Exactly one of the first six. */
+/** The target of a point-in-time recovery. Exactly one field must be set, apart from the optional `timeline`. */
 export const pitrTarget = z
   .strictObject({
     time: z.iso.datetime({ offset: true, error: 'write a time with its offset, like 2026-01-15T12:00:00+01:00' }).optional(),
@@ -37,7 +40,7 @@ export const pitrTarget = z
   )
 export type PitrTarget = z.infer<typeof pitrTarget>
 
-/** Nobody takes what was taken before. */
+/** The kinds that a backup can have. `adopted` is reserved for imported backups. */
 const kindToTake = z.enum(POINT_KINDS).exclude(['adopted'])
 
 export const backupInput = z.strictObject({
@@ -207,7 +210,7 @@ export type RebuildInput = z.input<typeof rebuildInput>
 export type BackupSetInput = z.input<typeof backupSetInput>
 export type VerifyRestoreInput = z.infer<typeof verifyRestoreInput>
 export type RestoreInput = z.infer<typeof restoreInput>
-/** What of a point is wanted, where, and over what. */
+/** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
 export type RestoreChoice = Pick<RestoreInput, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
 export type PitrInput = z.infer<typeof pitrInput>
 export type FailoverInput = z.infer<typeof failoverInput>
@@ -224,7 +227,10 @@ export type RotateKeysInput = z.input<typeof rotateKeysInput>
 export type NotifyInput = z.input<typeof notifyInput>
 export type CheckKeysInput = z.input<typeof checkKeysInput>
 
-/** Each workflow type with its schema and an input that works: shown in errors, in help and tried by a test. */
+/**
+ * Every workflow type with its description, input schema and a valid example. Help and error messages show the example, and a test
+ * validates it.
+ */
 export const WORKFLOWS = {
   backup: {
     about: 'Take one recovery point; verify, copy and prune where the configuration says so',
@@ -343,6 +349,7 @@ export const WORKFLOWS = {
     example: { source: 'orders' },
   },
 } as const
+/** The name of a public workflow. */
 export type WorkflowType = keyof typeof WORKFLOWS
-/** What may be left out has its default. */
+/** The input of a workflow as a caller writes it: fields with a default are optional. */
 export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T]['schema']>

@@ -1,4 +1,4 @@
-/** Updates, queries and signals of running workflows: what the CLI, the UI and the runs agree on. */
+/** Updates, queries and signals that the CLI, the web UI and running workflows exchange. */
 import { defineQuery, defineSignal, defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
 
@@ -9,9 +9,10 @@ export const attestInput = z.strictObject({ actor: z.string().min(1), reason: z.
 export type Action = z.infer<typeof actionInput>
 export type Approval = z.infer<typeof approveInput>
 export type StepAction = z.infer<typeof stepInput>
+/** The statement of two people that an unreachable primary accepts no writes. */
 export type Attestation = z.infer<typeof attestInput>
 
-/** The answer of every update: what the run made of it. */
+/** The response to every accepted update. */
 export interface Answer {
   accepted: true
   message: string
@@ -26,6 +27,7 @@ export const skipStep = defineUpdate<Answer, [StepAction]>('skipStep')
 export const abort = defineUpdate<Answer, [Action]>('abort')
 export const attestFenced = defineUpdate<Answer, [Attestation]>('attestFenced')
 
+/** The input schema and help text of each operator action, by update name. */
 export const UPDATES = {
   approve: { schema: approveInput, about: 'approve the plan of a run' },
   reject: { schema: actionInput, about: 'reject the plan of a run, which ends it' },
@@ -38,6 +40,7 @@ export const UPDATES = {
 } as const
 
 export type StepStatus = 'waiting' | 'running' | 'done' | 'failed' | 'skipped' | 'undone'
+/** One step of a run, as operators see it. */
 export interface StepView {
   name: string
   status: StepStatus
@@ -45,22 +48,23 @@ export interface StepView {
   detail?: string
 }
 
-/** What a run shows of itself: the query that the CLI follows. */
+/** The progress of a run, which the CLI polls with `viewQuery`. */
 export interface RunView {
   phase: string
   steps: StepView[]
   paused: boolean
-  /** The run that has what this one needs. */
+  /** The run that holds the lock that this run is waiting for. */
   waitsFor?: string
-  /** Set while an operator has to act: which step, why, what can be done. */
+  /** Set while the run needs an operator: the step, the reason and the available actions. */
   awaiting?: { what: string; why: string; can: string[] }
   plan?: { hash: string; text: string[]; approvals: string[]; needed: number; expiresAt?: string }
   log: { at: string; actor: string; action: string; reason: string; refused?: string }[]
   noReturn: boolean
 }
+/** Returns the current progress of a run. */
 export const viewQuery = defineQuery<RunView>('view')
 
-/** Between a run and the lock of a resource. */
+/** The request of a run for the lock on a resource. */
 export interface LockRequest {
   workflowId: string
   runId: string
@@ -68,9 +72,10 @@ export interface LockRequest {
   priority: number
   wait: boolean
   what: string
-  /** A child works under what its parent holds. */
+  /** Set for a child workflow, which shares the lock that its parent holds. */
   parent?: { workflowId: string; runId: string }
 }
+/** The response to a `LockRequest`. If the lock is not granted, it names the holder. */
 export interface LockAnswer {
   resource: string
   granted: boolean
@@ -79,20 +84,26 @@ export interface LockAnswer {
   holderId?: string
   since?: string
 }
+/** Sent by a run to the lock workflow to request the lock. */
 export const acquireSignal = defineSignal<[LockRequest]>('acquire')
+/** Sent by a run to the lock workflow to release the lock. */
 export const releaseSignal = defineSignal<[{ workflowId: string; runId: string }]>('release')
+/** Sent by the lock workflow to the requesting run. */
 export const lockAnswerSignal = defineSignal<[LockAnswer]>('lockAnswer')
+/** Sent to the holder of a lock when a failover takes the lock over. */
 export const preemptSignal = defineSignal<[{ resource: string; by: string }]>('preempt')
+/** The holder of a lock and the waiting runs. */
 export interface LockView {
   resource: string
   holder?: { workflowId: string; what: string; work: string; since: string; ageSeconds: number; mayBePreemptedBy: string[] }
   waiting: string[]
 }
+/** Returns the current state of a lock. */
 export const lockQuery = defineQuery<LockView>('holder')
 
-/** What every result says of its run. */
+/** The outcome fields that workflow results share. */
 export interface Ended {
   outcome: 'success' | 'degraded'
-  /** Why there is no record of what was done. */
+  /** The reason why the audit record could not be written, if so. */
   recordMissing?: string
 }

@@ -1,14 +1,14 @@
-/** What the runs of `notify` know and tell: each run is given what the one before it ended with. */
+/** State and messages of the `notify` workflow. Each run starts from the state that the previous run returned. */
 
-/** Most urgent first. */
+/** Incident severities, most urgent first. */
 export const SEVERITIES = ['P1', 'P2', 'P3', 'P4'] as const
 export type Severity = (typeof SEVERITIES)[number]
 
-/** Each kind of incident with its severity, where the configuration gives it no other. */
+/** Every kind of incident with its default severity, which `notifications.incidents` can override. */
 export const INCIDENT_KINDS = {
-  /** A failover or failback runs, or failed half-way. */
+  /** A failover or failback is running, or failed part-way. */
   switch: 'P1',
-  /** A run goes on only once somebody has decided. */
+  /** A run is waiting for an operator's decision. */
   waiting: 'P1',
   /** The last backup or a verification failed. */
   failing: 'P2',
@@ -17,103 +17,104 @@ export const INCIDENT_KINDS = {
   missed: 'P2',
   /** A failover would not work. */
   notReady: 'P2',
-  /** A repository does not answer, or is above its limit. */
+  /** A repository is unreachable or above its size limit. */
   repository: 'P2',
   /** Scheduled work does not run: a schedule is missing, paused or skipping runs, or no worker is running. */
   schedule: 'P2',
-  /** Moments that cannot be restored, because log is missing. */
+  /** A time range cannot be restored, because WAL or log segments are missing. */
   log: 'P2',
-  /** Records that cannot be trusted. */
+  /** A repository has records that cannot be trusted. */
   records: 'P2',
-  /** Messages do not reach a channel. */
+  /** Messages cannot be delivered to a channel. */
   channel: 'P2',
   never: 'P3',
   unverified: 'P3',
-  /** Another run failed, like retention. */
+  /** Another workflow failed, such as retention. */
   run: 'P3',
 } as const satisfies Record<string, Severity>
 export type IncidentKind = keyof typeof INCIDENT_KINDS
 
-/** Plain text, some of it from databases and other programs: each channel makes it harmless in its own way. */
+/** The description of an incident. It may quote databases and other programs, so each channel must escape it. */
 export interface IncidentText {
   what: string
-  /** What it means for whoever has to rely on the backups. */
+  /** The consequence for people who rely on the backups. */
   meaning?: string
-  /** Commands, the first thing to do first. */
+  /** Suggested commands, in the order in which to run them. */
   commands?: string[]
-  /** Of the page. */
+  /** Path of the related page in the web UI. */
   path?: string
   owner?: string
 }
 
-/** One incident from its first message to its last. */
+/** One occurrence of an incident, from its first message to its last. */
 export interface Thread {
-  /** What it is about, like `source/orders`: the same the next time. */
+  /** The subject, such as `source/orders`. It is the same for every occurrence. */
   id: string
-  /** Of this time only: all messages of a thread carry it. */
+  /** Unique to this occurrence. All messages of the thread include it. */
   key: string
   severity: Severity
-  /** For customers: channels of theirs, and no other, are told. */
+  /** If true, only the channels for customers are notified. */
   customers?: true
-  /** Told once; that it is over is not. */
+  /** If true, one message is sent, and no message follows when the incident ends. */
   once?: true
-  /** Stays the same, so that mail programs keep the messages together. */
+  /** Never changes, so that mail clients group the messages. */
   title: string
   text: IncidentText
-  /** A change of it is told. */
+  /** A change of this value triggers a new message. */
   state: string
   openedAt: string
-  /** Since when it has this severity: the delay counts from here. */
+  /** When the incident reached this severity. The notification delay counts from this time. */
   since: string
   endedAt?: string
-  /** By channel, the state that was last told there; empty where it could not be told yet. */
+  /** The last delivered `state` by channel name. An empty string means that delivery has not succeeded yet. */
   told: Record<string, string>
 }
 
-/** One message for one channel. */
+/** One notification for one channel. */
 export interface Message extends IncidentText, Pick<Thread, 'id' | 'key' | 'severity' | 'customers' | 'title' | 'openedAt' | 'endedAt'> {
   channel: string
   event: 'opened' | 'changed' | 'ended'
-  /** The first of its thread there. */
+  /** True for the first message of its thread on this channel. */
   first: boolean
-  /** What `told` becomes once it is sent. */
+  /** The value to store in `told` after delivery. */
   state: string
-  /** Absolute address on the page. */
+  /** Absolute URL of the related page in the web UI. */
   link?: string
   contacts?: string[]
 }
 
-/** To a service that misses a sign of life, about the backups of a source. */
+/** A backup status for a source's `ping` URL, at a monitoring service such as Healthchecks. */
 export interface Ping {
   source: string
   signal: 'start' | 'success' | 'fail'
-  /** What `pinged` becomes once it is sent. */
+  /** The value to store in `pinged` after delivery. */
   state: string
 }
 
+/** A message or ping that was not delivered, or was delivered only in part. */
 export interface Unsent {
-  /** A channel, or what was pinged. */
+  /** The channel, or the target of the ping. */
   to: string
   /** Title of the message. */
   about: string
   why: string
-  /** Absent where it was sent, but did not reach everybody. */
+  /** The error code. Absent if the message was sent but did not reach every recipient. */
   code?: string
 }
 
-/** What one run hands to the next. */
+/** The state that one `notify` run passes to the next. */
 export interface Watch {
-  /** When the watching began: what had ended by then is no news. */
+  /** When monitoring began. Incidents that ended before this time are not reported. */
   since: string
   threads: Thread[]
-  /** By id of an incident that is told although it is over: when the last one ended. */
+  /** For incidents that are reported even after they have ended: the end time of the last occurrence, by incident ID. */
   ended: Record<string, string>
-  /** By source, the last run that was told, and how. */
+  /** The last run and status that were pinged, by source name. */
   pinged: Record<string, string>
   unsent: Unsent[]
 }
 
-/** What there is to say now. */
+/** The messages, pings and heartbeat to send now, with the updated state. */
 export interface Due {
   watch: Watch
   messages: Message[]

@@ -1,4 +1,4 @@
-/** What each workflow ends with: the same for the command line, for a parent workflow and for whoever reads the history. */
+/** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
 import type { LogPlan } from '../core/log-expiry.ts'
 import type { Omission, ProofDepth } from '../core/records.ts'
@@ -10,6 +10,7 @@ import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { Ended } from './messages.ts'
 import type { Watch } from './notify.ts'
 
+/** The result of one backup. */
 export interface BackupResult {
   source: string
   id: string
@@ -23,9 +24,9 @@ export interface BackupResult {
   omissions?: Omission[]
   /** Advice from the preflight that does not degrade the run. */
   notes?: string[]
-  /** Of the verification that the backup was asked for. */
+  /** The result of the verification, if one was requested with the backup. */
   proof?: { ok: boolean; depth: string }
-  /** Repositories that have a copy of it now. */
+  /** The repositories that now have a replica of the recovery point. */
   copies?: string[]
   /** Data that retention deleted after this backup, one entry per repository. Absent if nothing was deleted. */
   pruned?: Pruned[]
@@ -40,6 +41,7 @@ export interface Pruned {
   segments: number
 }
 
+/** The result of backing up a recovery set. */
 export interface BackupSetResult {
   set: string
   id: string
@@ -47,22 +49,23 @@ export interface BackupSetResult {
   warnings: string[]
 }
 
+/** The result of verifying one recovery point. */
 export interface VerificationResult {
   ok: boolean
   source: string
   id: string
   depth: ProofDepth
   seconds: number
-  /** How many checks there were. */
+  /** Total number of checks. */
   assertions: number
   passed: number
   failures: string[]
-  /** What a restore would not bring back as it was, also where nothing is lost by that. */
+  /** Known differences between a restore and the source, including harmless differences. */
   notes?: string[]
-  /** Of the instance that was left running: how to connect, and its name for discardInstance. */
+  /** Set if the restored instance was left running: how to connect to it. `instance` is its name for `discardInstance`. */
   kept?: string
   instance?: string
-  /** Of the copy that was verified. */
+  /** The replica repository, if a replica was verified. */
   repository?: string
   /** The write error, if the result could not be stored in the repository. The recovery point then keeps its previous state. */
   notRecorded?: { code: ErrorCode; message: string }
@@ -70,29 +73,30 @@ export interface VerificationResult {
   warnings?: string[]
 }
 
+/** The result of a restore to a new instance (`beside`) or in place (`live`). */
 export interface RestoreReport {
   source: string
   id: string
   target: 'beside' | 'live'
   instance: string
-  /** Where the recovery point was taken from, if that is not the source's own repository. */
+  /** The repository that the recovery point was read from, if it is not the source's own. */
   repository?: string
   /** The host that a new instance runs on. */
   host?: string
   connection?: string
-  /** A command that connects to it, where psql with the connection does not. */
+  /** The command that connects to the instance, if it is not `psql` with `connection`. */
   connect?: string
   database: string
-  /** Of the database that was made next to the live one: only that one is swapped in. */
+  /** Identifies the staged database, so that the commit step cannot use a different one. */
   oid?: string
   bytes: number
-  /** Where only these were asked for. */
+  /** Set if the restore was limited to these tables. */
   tables?: TableBack[]
   safetyBackup?: string
   keptAs?: string
-  /** What an operator has to know or to do now. */
+  /** Information and follow-up actions for the operator. */
   notes?: string[]
-  /** What did not come back as it was, and what verifications say against this recovery point, or against newer ones. */
+  /** Data that was not restored exactly, and failed verifications of this recovery point or of newer ones. */
   warnings?: string[]
 }
 
@@ -106,55 +110,58 @@ export interface ReplayEnd {
   paused: boolean
 }
 
-/** A table of a copy, with the command that copies its rows back into the live database. */
+/** A table in a restored instance, with the command that copies its rows back into the live database. */
 export interface TableBack {
   name: string
   rows: number
   copyBack: string
-  /** What that command would change, in sentences; only for tables that were asked for. */
+  /** Describes what that command would change. Only set for tables that were requested. */
   changes?: string[]
 }
 
 export interface CopiedTable {
   name: string
-  /** The live table that got the rows. */
+  /** The live table that received the rows. */
   target: string
   way: 'recreate' | 'merge' | 'new table'
-  /** How many were inserted. */
+  /** Number of inserted rows. */
   rows: number
 }
 
+/** The result of copying tables from a restored instance into the live database. */
 export interface CopyBackResult {
   source: string
   instance: string
   tables: CopiedTable[]
-  /** What did not come back. */
+  /** Warnings about data that was not copied back. */
   warnings: string[]
 }
 
+/** The result of a point-in-time recovery. */
 export interface RecoveryReport {
   source: string
   instance: string
-  /** The host that it runs on. */
+  /** The host that the new instance runs on. */
   host?: string
-  /** The recovery point that replay began from. */
+  /** The recovery point from which replay started. */
   base: string
-  /** Where that was taken from, if it is not the source's own repository. */
+  /** The repository that `base` was read from, if it is not the source's own. */
   repository?: string
   target: PitrTarget
   stoppedAt: ReplayEnd
   connection: string
   database: string
-  /** Tables that were asked for. */
+  /** The requested tables. */
   tables: TableBack[]
   notes?: string[]
-  /** What was asked for and is not in the copy. */
+  /** Describes requested data that the new instance does not contain. */
   warnings?: string[]
   seconds: number
-  /** False where the live side could not end its WAL segment: then only what was archived is known. */
+  /** False if the live server could not switch its WAL segment. The recovery then used only WAL that was already archived. */
   walSwitched: boolean
 }
 
+/** The result for one source of a site recovery. `problem` is set if its restore failed. */
 export interface RecoveredMember {
   source: string
   recoveryPoint?: string
@@ -163,6 +170,7 @@ export interface RecoveredMember {
   problem?: string
 }
 
+/** The result of restoring a whole recovery set. */
 export interface SiteRecoveryResult {
   set: string
   recoverySet: string
@@ -171,14 +179,15 @@ export interface SiteRecoveryResult {
   warnings: string[]
 }
 
+/** The result of a schema migration. */
 export interface MigrationResult {
   source: string
   schemaVersion: string | number
   run: string
-  /** Taken before the migration: the way back. */
+  /** The recovery point that was taken before the migration, for a rollback. */
   recoveryPoint: string
   proof?: { ok: boolean; depth: string }
-  /** The last that the migration printed. */
+  /** The end of the migration command's output. */
   said: string
   seconds: number
   warnings: string[]
@@ -189,31 +198,34 @@ export interface ProjectionResult {
   said: Record<string, unknown>
 }
 
+/** The result of removing a restored instance. */
 export interface DiscardResult {
   discarded: string
   host?: string
 }
 
+/** The result of replication to one repository. */
 export interface CopiesMade {
   /** Data that retention deleted in that repository afterwards. */
   pruned?: Pruned[]
   to: string
   copied: string[]
-  /** Of the bytes that were sent. */
+  /** Number of bytes transferred. */
   bytes: number
-  /** Verified there by this run. */
+  /** Number of replicas that this run verified. */
   proved: number
   passedOver: { id: string; why: string }[]
-  /** Of the log that the engine ships, by its archives. */
+  /** The replicated log segments, one entry per archive. */
   logs?: { archive: string; segments: number; bytes: number }[]
-  /** So many more were passed over. */
+  /** Number of skipped recovery points that `passedOver` does not list. */
   unnamed: number
 }
 
+/** The result of replicating one source to its replica repositories. */
 export interface CopyReport {
   source: string
   copies: CopiesMade[]
-  /** What is missing; the next run tries it again. */
+  /** Warnings about data that was not replicated. The next run retries it. */
   warnings: string[]
 }
 
@@ -221,57 +233,59 @@ export interface CopyReport {
 export interface Moved {
   objects: number
   bytes: number
-  /** Objects under a lock, which stay in their class until it ends. */
+  /** Number of objects that stay in their storage class until their object lock expires. */
   locked: number
-  /** Objects that are not what the manifest says: left as they are, for a verification to look at. */
+  /** Objects that do not match their manifest. They are left unchanged, so that a verification can inspect them. */
   unlike?: { objects: number; first: string }
 }
 
-/** WAL from before the recoverable window. */
+/** The result of pruning the WAL that is older than the recovery window. */
 export interface ArchiveExpiry {
   segments: number
   bytes: number
-  /** Why nothing may be deleted; `unhealthy` where waiting does not help. */
+  /** The reason why nothing can be pruned. `unhealthy` is set if waiting will not resolve it. */
   left?: string
   unhealthy?: true
 }
 
-/** The engine's own snapshots, where the source is. */
+/** The result of pruning the snapshots that an engine keeps on the source host. */
 export interface SnapshotExpiry {
   removed: number
-  /** Old enough, and kept because no good recovery point has their content. */
+  /** Number of expired snapshots that are kept because no verified recovery point has their content. */
   unproved: number
 }
 
+/** The plan and result of retention for one source in one repository. */
 export interface RetentionReport {
   source: string
-  /** Where these recovery points are, if that is not the source's own repository. */
+  /** The repository, if it is not the source's own. */
   repository?: string
   keep: { id: string; reasons: string[] }[]
   delete: { id: string; reason: string; label?: string }[]
-  /** Still under object lock. */
+  /** Recovery points that were not deleted because of an object lock. */
   locked: string[]
-  /** Held since the plan was made: not deleted. */
+  /** Recovery points that were not deleted because they were put on hold after planning. */
   held: string[]
-  /** Recovery points whose last verification failed: nothing of the source is deleted while there is one. */
+  /** Recovery points whose last verification failed. While there is one, nothing of the source is deleted. */
   failed?: string[]
-  /** Not deleted: the engine's backups that need them, by their labels, belong to no recovery point. */
+  /** Recovery points that were not deleted because engine backups without a recovery point depend on them. `by` has their labels. */
   needed?: { id: string; by: string[] }[]
-  /** Old enough for another storage class, and those that stay in theirs all the same. */
+  /** Recovery points that are old enough for another storage class are listed in `move`, or in `stay` if they must remain readable. */
   move?: TransitionPlan['move']
   stay?: TransitionPlan['stay']
   moved?: Moved
-  /** The span of which every moment stays recoverable; WAL from before it may be deleted. */
+  /** The recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
-  /** Archives of `holdfast wal-push` that have a rule, and what is deleted from each. */
+  /** The `holdfast wal-push` archives that have a retention period. `logs` has the pruning plan of each. */
   keepLogs?: { archive: string; keep: string }[]
   logs?: LogPlan[]
-  /** How long the engine's own snapshots stay where the source is. */
+  /** The retention period of the engine's snapshots on the source host. */
   keepSnapshots?: string
   snapshots?: SnapshotExpiry
 }
 
+/** An existing backup that was imported as a recovery point, or would be in a dry run. */
 export interface ImportedBackup {
   /** Absent in a dry run. */
   id?: string
@@ -282,53 +296,57 @@ export interface ImportedBackup {
   warnings: string[]
 }
 
+/** The result of importing existing backups. */
 export interface AdoptResult {
   source: string
   dryRun: boolean
   adopted: ImportedBackup[]
-  /** Those that are recovery points already. */
+  /** Number of backups that were imported earlier. */
   already: number
-  /** Backups for the next run. */
+  /** Number of backups that remain for the next run. */
   more: number
-  /** What is not a backup of this source, and why; `broken` where it was meant as one. */
+  /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
   left: { from: string; why: string; broken: boolean }[]
   leftCount: number
   brokenCount: number
 }
 
-/** The oldest recovery point that could be opened, and how much of it was read. */
+/** The oldest recovery point that a key check decrypted, and how much of it was read. */
 export interface OldestOpened {
-  /** Absent where nothing there is encrypted by Holdfast and can be read. */
+  /** Absent if the repository has no readable recovery point that Holdfast encrypted. */
   point?: string
   part?: string
-  /** Its whole content, or its first bytes where it is large. */
+  /** Whether the whole artifact was read or, if it is large, only its beginning. */
   looked?: 'whole' | 'beginning'
-  /** So many recovery points were passed over, because they have to be retrieved from an archive first. */
+  /** Number of recovery points that were skipped because they are in an archive storage class. */
   archived?: number
 }
 
+/** The result of the key check for one source. */
 export interface KeyCheck extends OldestOpened {
   source: string
-  /** The same of each repository that has copies of the source: there may be older ones. */
+  /** The result for each replica repository, which may have older recovery points. */
   copies?: ({ repository: string } & OldestOpened)[]
 }
 
+/** The result of key rotation for one source. */
 export interface RotationReport {
   source: string
-  /** Who can open every recovery point now, or could. */
+  /** The configured recipients, for which the recovery points are rotated. */
   recipients: string[]
   points: number
-  /** How many were given headers for them, or would be, wherever they are; and the first of them. */
+  /** Number of recovery points in all repositories that received new headers, or would in a dry run. `ids` lists the first ones. */
   rotated: number
   ids: string[]
-  /** Recipients that are no longer configured and can still open recovery points, each with how many. */
+  /** Recipients that are no longer configured, each with the number of recovery points that it can still decrypt. */
   former: Record<string, number>
-  /** Recovery points that this worker's identity does not open, that are damaged or in an archive: left as they are. */
+  /** Recovery points that were not rotated because they are damaged, archived, or cannot be decrypted with this worker's identity. */
   problems: { id: string; repository?: string; code: string; message: string }[]
-  /** Where retrieval is wanted: what has to be retrieved before it can be rotated, with its storage class. */
+  /** If retrieval was requested: the recovery points to retrieve before rotation, with their storage class. */
   frozen?: { id: string; repository?: string; archived: string }[]
 }
 
+/** The result type of each workflow, by workflow type. */
 export interface WorkflowResults {
   backup: BackupResult & Ended
   backupWhenDue: { due: boolean; detail: string; backup?: string }
@@ -346,7 +364,7 @@ export interface WorkflowResults {
   rebuildStandby: StandbyReport & Ended
   evaluateReadiness: PairPlan & { ready: boolean }
   copyPoints: CopyReport & Ended
-  /** One for each source. */
+  /** One report per source. */
   retention: RetentionReport[]
   deleteRecoveryPoint: RetentionReport & Ended
   holdRecoveryPoint: { source: string; recoveryPoint: string; held: boolean }
@@ -357,5 +375,5 @@ export interface WorkflowResults {
   walSwitch: { segment: string }
 }
 
-/** Each workflow type has its result. */
+/** The result of the workflow type `T`. */
 export type WorkflowResult<T extends WorkflowType> = WorkflowResults[T]

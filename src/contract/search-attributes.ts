@@ -1,6 +1,7 @@
-/** Typed search attributes, so that the stock UI filters runs by what operators ask for. They are not encrypted: no secrets here. */
+/** Temporal search attributes for filtering runs, in Holdfast and in the Temporal UI. */
 import { defineSearchAttributeKey } from '@temporalio/common'
 
+/** Search attribute keys. Temporal stores the values unencrypted, so they must not contain secrets. */
 export const SEARCH_ATTRIBUTES = {
   source: defineSearchAttributeKey('HoldfastSource', 'KEYWORD'),
   group: defineSearchAttributeKey('HoldfastGroup', 'KEYWORD'),
@@ -10,5 +11,5 @@ export const SEARCH_ATTRIBUTES = {
   point: defineSearchAttributeKey('HoldfastPoint', 'KEYWORD'),
 } as const
 
-/** `success` is never said of a run that lost an optional part: that is `degraded`. */
+/** The value of the `outcome` attribute. A run in which an optional part failed is `degraded`, never `success`. */
 export type Outcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'

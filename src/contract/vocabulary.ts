@@ -1,20 +1,26 @@
-/** Words that callers and workflows share, taken from where they are defined. */
+/** Constants that clients, workers and workflows share: task queues, priorities and roles. */
 export { POINT_KINDS } from '../core/ids.ts'
 export { PROOF_DEPTHS } from '../core/records.ts'
 
-/** Task queues: one for workflows and light steps, one for data, one per host. */
+/** The task queue for workflows and lightweight activities. */
 export const CONTROL_QUEUE = 'holdfast'
+/** The task queue for activities that transfer or process backup data. */
 export const DATA_QUEUE = 'holdfast-data'
 const HOST_QUEUE = 'holdfast-host-'
+/** Returns the task queue for activities that must run on this host. */
 export const hostQueue = (host: string): string => `${HOST_QUEUE}${host}`
-/** The host whose queue it is. */
+/** Returns the host of a host task queue, or undefined for any other queue. */
 export const hostOfQueue = (queue: string): string | undefined =>
   queue.startsWith(HOST_QUEUE) ? queue.slice(HOST_QUEUE.length) : undefined
 
-/** Who goes first where several wait, for a resource or for a worker: higher first. Only a failover takes what another run holds. */
+/**
+ * Priority of each kind of operation when it waits for a lock or a worker; higher runs first. Only a failover preempts the holder of a
+ * lock.
+ */
 export const PRIORITY = { failover: 6, rebuild: 6, restore: 5, migrate: 4, backup: 3, verify: 2, copy: 1, retention: 1 } as const
+/** A kind of operation, which determines its priority. */
 export type Work = keyof typeof PRIORITY
 
-/** Who may do what with the page, the API and as an agent; each may also do what those before it may. */
+/** Roles for the web UI, the API and agents. Each role includes the permissions of the roles before it. */
 export const ROLES = ['viewer', 'operator', 'approver', 'admin'] as const
 export type Role = (typeof ROLES)[number]

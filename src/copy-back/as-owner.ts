@@ -1,27 +1,29 @@
 /**
- * Triggers, defaults, checks and generated columns are the code of a table's owner. Whatever may run it is done in a function of
- * the owner, which cannot go back to the session's rights as it could after SET ROLE. All of this needs an open transaction.
+ * Runs statements with the privileges of a table's owner. All functions need an open transaction.
+ *
+ * Triggers, defaults, check constraints and generated columns execute code that the owner controls. They run inside a SECURITY DEFINER
+ * function, because after SET ROLE that code could switch back to the session's role.
  */
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS, USERS_PATH } from '../drivers/postgres-common/session.ts'
 import { identifier } from '../drivers/postgres-common/sql.ts'
 import { uniqueName, valuesOf } from './sessions.ts'
 
-/** Both need a superuser. */
+/** Both options require a superuser. */
 export interface OwnerOptions {
-  /** The session runs without triggers, and they are to fire for these statements. */
+  /** If true, enables triggers for these statements in a session that has them disabled. */
   wakeTriggers?: boolean
-  /** By a role that is never committed: switching the policies off would lock the table. */
+  /** If true, bypasses row-level security through a role that is dropped before the commit. Disabling the policies would lock the table. */
   bypassPolicies?: boolean
 }
 
-/** As the applications have it, but a name of PostgreSQL's own keeps its meaning. */
+/** Restores the settings that applications use, but puts `pg_catalog` first so that built-in names cannot be shadowed. */
 const ENTER = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USERS_PATH}), 'pg_temp'), false)`
-/** A cursor that is held would be read at the commit. */
+/** Also closes cursors, because a WITH HOLD cursor would be evaluated at commit time. */
 const LEAVE = 'set search_path = pg_catalog, pg_temp; close all'
 
-/** Gives the number of rows of the last statement. */
+/** Runs the statements as `owner` and returns the row count of the last one. */
 export async function runAsOwner(live: Client, owner: string, statements: readonly string[], options: OwnerOptions = {}): Promise<number> {
   if (statements.length === 0) return 0
   const name = uniqueName()
@@ -37,14 +39,20 @@ export async function runAsOwner(live: Client, owner: string, statements: readon
   return Number(count)
 }
 
-/** Deferred triggers would run at the commit, as the session's role. One may defer others, so this repeats until none writes. */
+/**
+ * Fires deferred triggers as the owner; at commit they would run as the session's role. Repeats until no rows change, because a trigger can
+ * defer others.
+ */
 export async function fireDeferred(live: Client, owner: string, options: OwnerOptions): Promise<void> {
   const written = async () => String(await valuesOf(live, 'select sum(n_tup_ins + n_tup_upd + n_tup_del) from pg_stat_xact_user_tables'))
   for (let before = '', now = await written(); now !== before; before = now, now = await written())
     await runAsOwner(live, owner, ['set constraints all immediate'], options)
 }
 
-/** A superuser may have put a table into a schema where its owner has no rights. Gives the statements that take them back. */
+/**
+ * Grants the owner missing privileges on the tables' schemas, and returns the statements that revoke them. A superuser may have put a table
+ * in a schema that its owner cannot use.
+ */
 export async function lendSchemas(live: Client, owner: string, tables: readonly string[], rights: readonly string[]): Promise<string[]> {
   const lacking = await valuesOf(
     live,

@@ -1,4 +1,4 @@
-/** Checks of a table that was created again. One that reads other tables is NOT VALID in an instance that has only this table's rows. */
+/** Restores the check constraints and foreign keys of a recreated table. */
 import { messageOf } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { runAsOwner } from './as-owner.ts'
@@ -10,7 +10,12 @@ const UNVALIDATED = `select conrelid::regclass::text as table, quote_ident(conna
   where contype = 'c' and not convalidated and coninhcount = 0 and to_jsonb(k) ->> 'conenforced' is distinct from 'false'
     and conrelid = any($1::regclass[]) order by 1, 2`
 
-/** Validates them, which holds up no reader or writer; gives a warning, with the statement to run, for each that fails. */
+/**
+ * Validates NOT VALID check constraints, without blocking readers or writers. A constraint that reads other tables is NOT VALID in an
+ * instance that has only this table's rows.
+ *
+ * @returns A warning for each failure, with the statement to retry.
+ */
 export async function validateChecks(live: Client, { tree }: Table): Promise<string[]> {
   const warnings: string[] = []
   for (const { table, name, owner } of (await live.query<{ table: string; name: string; owner: string }>(UNVALIDATED, [tree])).rows) {
@@ -28,8 +33,8 @@ export async function validateChecks(live: Client, { tree }: Table): Promise<str
 }
 
 /**
- * Statements that add the NOT VALID checks which a partition has from its table: pg_dump leaves them out, and ATTACH PARTITION
- * demands them, as valid as they are in the live table.
+ * Returns statements that add the NOT VALID check constraints that a partition inherits from its parent. pg_dump omits them, but ATTACH
+ * PARTITION requires them, with the same validity as in the live parent.
  */
 export async function inheritedChecks({ restored, live }: Sessions, { name }: Table): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(

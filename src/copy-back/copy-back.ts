@@ -1,4 +1,4 @@
-/** Copies tables of a restored instance into the live database: all their rows in one transaction, or none. */
+/** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { quoted } from '../core/shell.ts'
@@ -18,19 +18,26 @@ import { findTable, type Table } from './tables.ts'
 import { type Copied, INTO, type Prepared, writeTables } from './write.ts'
 
 export interface CopyBackOrder extends Databases, Naming, Dumper {
-  /** As a person typed them. */
+  /** Table names as the user typed them. */
   tables: readonly string[]
-  /** Where only these were restored: the others are empty there. */
+  /** Set if only these tables were restored. All other tables are empty in the restored instance. */
   restoredTables?: readonly string[] | undefined
-  /** False needs a superuser. */
+  /** If false, triggers do not fire. That requires a superuser. */
   triggers: boolean
-  /** A file, the same for each attempt of one run. */
+  /** Path of the commit receipt file. It must be the same for all attempts of a run. */
   receipt: string
-  /** May throw: nothing is committed then. */
+  /** Throwing from this hook prevents the commit. */
   beforeCommit(): Promise<void>
 }
 
-/** Throws NOT_FOUND for a table that was not restored, SOURCE_LOCKED, and SOURCE_UNFIT for what the live database refuses. */
+/**
+ * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert them again.
+ *
+ * @throws NOT_FOUND if a table was not restored.
+ * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
+ * @throws SOURCE_UNFIT if the live database rejects the change.
+ * @throws SPACE_SHORT if the live server has too little disk space.
+ */
 export async function copyTablesBack(given: CopyBackOrder): Promise<Copied> {
   const order = { ...given, restored: await asSuperuser(given.restored) }
   return withRestored(order.restored, order.signal, async (restored) =>
@@ -47,7 +54,7 @@ export async function copyTablesBack(given: CopyBackOrder): Promise<Copied> {
   )
 }
 
-/** Each once, and after those that its foreign keys refer to. */
+/** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
 async function chosenTables(restored: Client, { tables: names, restoredTables }: CopyBackOrder): Promise<Table[]> {
   const found = new Map<string, Table>()
   for (const name of names) {
@@ -85,7 +92,7 @@ async function write(sessions: Sessions, tables: readonly Table[], order: CopyBa
   }
   const everything = planned.flatMap(({ wanted }) => wanted)
   if (isSuperuser) await requireSpace(sessions, everything)
-  // Until here the live database was only read.
+  // Up to this line, the live database was only read.
   if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
   const all: Prepared[] = []
   for (const { wanted, ...table } of planned) {
@@ -111,7 +118,7 @@ async function lostDependents(live: Client, { name, dependents }: Table, restore
   ]
 }
 
-/** By SQLSTATE. */
+/** Hints for the user, by SQLSTATE. */
 const ADVICE: Record<string, string> = {
   '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO}`,
   '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO}`,
@@ -123,7 +130,7 @@ const ADVICE: Record<string, string> = {
 const refusal =
   ({ tables }: CopyBackOrder) =>
   (error: unknown): never => {
-    // After a lost session nobody knows whether it has committed: the next attempt finds out.
+    // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
     if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
     const { code = '' } = error
     const object = tables.join(', ')

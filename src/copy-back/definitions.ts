@@ -1,4 +1,6 @@
-/** The statements that create a table in the live database, in the order that holds up its applications least. */
+/**
+ * Builds the statements that create a table and its privileges in the live database, ordered to block applications as little as possible.
+ */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { programsFor } from '../drivers/postgres-common/programs.ts'
@@ -17,12 +19,12 @@ import { findTable, type Table } from './tables.ts'
 export interface Definitions {
   /** Tables and sequences that `beforeRows` creates. */
   relations: string[]
-  /** Where the schema is gone, too. */
+  /** Creates the schema. Empty unless the schema is missing too. */
   schema: string[]
   beforeRows: string[]
   afterRows: string[]
   grants: string[]
-  /** They lock the table that a partition belongs to, so they come last. */
+  /** ATTACH PARTITION statements. They run last because they lock the parent table. */
   attach: string[]
   warnings: string[]
 }
@@ -30,17 +32,17 @@ export interface Definitions {
 const NONE: Definitions = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
 
 export interface Dumper {
-  /** The connection of a superuser. */
+  /** Superuser connection string of the restored instance. */
   restored: string
   binDir?: string | undefined
   signal: AbortSignal
 }
 
 const BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
-/** Settings of pg_restore's session, and the database itself. */
+/** Dump entries for pg_restore's session settings and for the database itself. */
 const UNRELATED = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
 
-/** All but foreign keys: see foreign-keys.ts. */
+/** Returns the DDL for a plan, without foreign keys. `addForeignKeys` adds those after the commit. */
 export async function definitionsFor(sessions: Sessions, plan: Plan, dumper: Dumper): Promise<Definitions> {
   if (plan.way === 'merge') return NONE
   const { restored, live } = sessions
@@ -78,11 +80,11 @@ async function recreation(sessions: Sessions, table: Table, entries: readonly En
   )
   const stages = Object.groupBy(entries, ({ kind, name, sql }) => {
     if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
-    // Attaching a partition attaches its indexes to those that its table has today.
+    // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
     if (kind === 'INDEX ATTACH' && !indexes.some((index) => sql.startsWith(`ALTER INDEX ${index} `))) return 'never'
     return BEFORE_ROWS.has(kind) ? 'before' : 'after'
   })
-  // pg_dump --table leaves them out.
+  // `pg_dump --table` omits extended statistics.
   const statistics = await valuesOf(
     restored,
     'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
@@ -119,6 +121,6 @@ async function entriesOf({ tree }: Table, { restored, binDir, signal }: Dumper):
   const leftOut = new Set(
     head.entries.filter(({ kind }) => UNRELATED.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
   )
-  // And their comments.
+  // Also omit entries that depend on an omitted entry, such as comments.
   return head.entries.filter(({ id, needs }) => ![id, ...needs].some((one) => leftOut.has(one)))
 }

@@ -7,9 +7,9 @@ interface ForeignKey {
   table: string
   name: string
   definition: string
-  /** A literal of SQL. */
+  /** An SQL literal. */
   comment: string
-  /** Before PostgreSQL 18 such a table takes no foreign key that is NOT VALID. */
+  /** Before PostgreSQL 18, a partitioned table does not accept a NOT VALID foreign key. */
   isPartitioned: boolean
 }
 
@@ -18,7 +18,12 @@ const KEYS = `select k.conrelid::regclass::text as table, quote_ident(k.conname)
   from pg_constraint k join pg_class c on c.oid = k.conrelid
   where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
 
-/** Adds and validates those that the live table lacks; gives a warning, with the statement to run, for each that fails. */
+/**
+ * Adds and validates the foreign keys that the live table lacks. Each gets its own short transaction, because adding one blocks writes to
+ * the referenced table.
+ *
+ * @returns A warning for each failure, with the statement to retry.
+ */
 export async function addForeignKeys({ restored, live }: Sessions, { tree }: Table): Promise<string[]> {
   const present = (await live.query<ForeignKey>(KEYS, [tree])).rows
   const warnings: string[] = []

@@ -1,4 +1,4 @@
-/** How a restored table goes back into the live database. No way changes or deletes a live row. */
+/** Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a live row. */
 import { HoldfastError } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { withTablesOnly } from '../drivers/postgres-common/session.ts'
@@ -6,19 +6,19 @@ import { within63 } from '../drivers/postgres-common/sql.ts'
 import { asText, type Sessions, transfer, uniqueName, valuesOf } from './sessions.ts'
 import { findTable, type Table } from './tables.ts'
 
-/** `table` is the restored one; `target` names the live table that gets rows. */
+/** `table` describes the restored table. `target` is the name of the live table that receives the rows. */
 export type Plan = { table: Table; target: string } & (
   | { way: 'recreate' }
   | { way: 'merge'; existing: Table; key: string[] }
-  /** `why` the rows cannot be merged, unless a person asked for a new table. */
+  /** `why` explains why the rows cannot be merged. It is absent if the user asked for a new table. */
   | { way: 'new table'; why?: string }
 )
 export type MergePlan = Extract<Plan, { way: 'merge' }>
 
 export interface Naming {
-  /** The name of a new table, as a person typed it. */
+  /** The name of the new table, as the user typed it. */
   into?: string | undefined
-  /** Ends the name of a new table that nobody named. */
+  /** Suffix for the generated table name, used if `into` is not given. */
   suffix: string
 }
 
@@ -41,7 +41,9 @@ function obstacleTo({ columns }: Table, existing: Table): string | undefined {
   return other && `the column ${other.name} has another type now`
 }
 
-/** Within a family a value stays the same or is refused. Between others it may be rounded, or moved to another time zone. */
+/**
+ * Maps a type to a family in which a conversion either preserves the value or fails. Other conversions may round it or shift its time zone.
+ */
 const family = (type: string): string => type.replace(/^(?:smallint|bigint)$/, 'integer').replace(/^character varying(?:\(\d+\))?/, 'text')
 
 async function typedName(live: Client, { schema }: Table, into: string): Promise<string> {
@@ -54,11 +56,13 @@ async function typedName(live: Client, { schema }: Table, into: string): Promise
 }
 
 /**
- * Compares on the restored instance, so that the live table is only read, once. Gives SQL after FROM for the restored rows `t`
- * that the live table lacks, and for those that it has with other values. Both hold until the session ends.
+ * Compares the tables on the restored instance, so that the live table is read only once and never written.
+ *
+ * @returns FROM clauses, with the alias `t`, for the restored rows that are missing from the live table and for the changed rows. They are
+ *   valid until the session ends.
  */
 export async function compareRows({ restored, live }: Sessions, { table, existing, key }: MergePlan) {
-  // Reading a virtual column would run its owner's expression.
+  // Skip generated columns, because reading a virtual column would run an expression that the table owner controls.
   const isStored = (name: string) => existing.columns.some((column) => column.name === name && !column.isGenerated)
   const digest = `hashtextextended(${asText(table.columns.map(({ name }) => name).filter(isStored))} collate "C", 0)`
   const liveRows = `pg_temp.${uniqueName()}`
@@ -72,10 +76,10 @@ export async function compareRows({ restored, live }: Sessions, { table, existin
   }
 }
 
-/** The role whose rights the rows are written with. */
+/** Returns the role whose privileges are used to write the rows. */
 export const ownerOf = (plan: Plan): string => (plan.way === 'merge' ? plan.existing : plan.table).bareOwner
 
-/** Throws SOURCE_UNFIT, with the grant that is missing, if the role of the source may not act as the owner. */
+/** Throws SOURCE_UNFIT, naming the missing grant, if the source's role cannot act as the table's owner. */
 export async function requireOwner(live: Client, plan: Plan): Promise<void> {
   const { rows } = await live.query<{ role: string; owner: string; may: boolean | null }>(
     `select quote_ident(current_user) as role, quote_ident($1::text) as owner,

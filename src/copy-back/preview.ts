@@ -7,10 +7,10 @@ import { asSuperuser, countOf, type Sessions, withLive, withRestored } from './s
 import { findTable, type Table, userTables } from './tables.ts'
 
 export interface Databases {
-  /** Connections. */
+  /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
   restored: string
   live(): Promise<string>
-  /** Ends the name of a new table that nobody named. */
+  /** Suffix for generated table names. */
   suffix: string
   signal: AbortSignal
 }
@@ -21,7 +21,12 @@ export interface TablePreview {
   changes: string[]
 }
 
-/** `unknown` are names that no restored table has. Without names all tables are counted, and none is compared. */
+/**
+ * Describes what copying the tables would change, without writing to the live database. If `names` is empty, it only counts the rows of all
+ * tables.
+ *
+ * @returns The previews, and in `unknown` the names that match no restored table.
+ */
 export async function previewTables(given: Databases, names: readonly string[]): Promise<{ tables: TablePreview[]; unknown: string[] }> {
   const databases = { ...given, restored: await asSuperuser(given.restored) }
   return withRestored(databases.restored, given.signal, async (restored) => {
@@ -39,7 +44,7 @@ export async function previewTables(given: Databases, names: readonly string[]):
   })
 }
 
-/** A restore has to succeed while the live database is down. */
+/** Returns errors as messages instead of throwing, because a restore must succeed while the live database is down. */
 async function changesOf({ signal, suffix, ...connections }: Databases, table: Table): Promise<string[]> {
   const changes: string[] = []
   try {

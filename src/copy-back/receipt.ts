@@ -4,14 +4,17 @@ import { HoldfastError } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { valuesOf } from './sessions.ts'
 
-/** Notes the open transaction and its result in a file; to be called before the commit. */
+/**
+ * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next attempt asks the server
+ * whether that transaction committed.
+ */
 export async function writeReceipt(live: Client, file: string, result: unknown): Promise<void> {
   const [transaction] = await valuesOf(live, 'select txid_current()')
   await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
   await rename(`${file}.${transaction}`, file)
 }
 
-/** The result of an earlier attempt that has committed. Throws SOURCE_LOCKED while its transaction is open. */
+/** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
 export async function committedResult<T>(live: Client, file: string): Promise<T | undefined> {
   const text = await readFile(file, 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'ENOENT') throw error

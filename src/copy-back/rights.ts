@@ -7,13 +7,13 @@ const GRANTEE = `case a.grantee when 0 then 'public' else a.grantee::regrole::te
 const TO = `${GRANTEE} || case when a.is_grantable then ' with grant option' else '' end`
 const RIGHTS = `aclexplode(coalesce(c.relacl, acldefault(case c.relkind when 'S' then 's' else 'r' end::"char", c.relowner))) a`
 
-/** Default privileges give a new table rights that somebody may have revoked from the old one. */
+/** Revokes all privileges on a new relation, because default privileges may grant access that was revoked from the original. */
 export async function revokeAll(live: Client, name: string): Promise<void> {
   const roles = await valuesOf(live, `select distinct ${GRANTEE} from pg_class c, ${RIGHTS} where c.oid = $1::regclass`, name)
   if (roles.length > 0) await live.query(`revoke all on ${name} from ${roles.join(', ')} cascade`)
 }
 
-/** Statements that give `target` the rights on the table or sequence `name`, and on its columns. */
+/** Returns statements that give `target` the privileges of the table or sequence `name`, including column privileges. */
 export const grantsOf = (restored: Client, name: string, target = name): Promise<string[]> =>
   valuesOf(
     restored,
@@ -25,7 +25,7 @@ export const grantsOf = (restored: Client, name: string, target = name): Promise
     target,
   )
 
-/** Statements that create a schema with its owner and its rights. */
+/** Returns statements that create a schema with its original owner and privileges. */
 export const schemaOf = (restored: Client, schema: string): Promise<string[]> =>
   valuesOf(
     restored,
@@ -35,14 +35,14 @@ export const schemaOf = (restored: Client, schema: string): Promise<string[]> =>
     schema,
   )
 
-/** Statements that give `target` the row-level security of a table. */
+/** Returns statements that give `target` the row-level security settings and policies of a table. */
 export async function policiesOf(restored: Client, { name, bareName }: Table, target: string): Promise<string[]> {
   const [oid] = await valuesOf<number>(restored, 'select $1::regclass::oid', name)
   const [[, newName = ''] = []] = await valuesOf<string[]>(restored, 'select parse_ident($1)', target)
   const hasPolicies = (await valuesOf(restored, 'select 1 from pg_policy where polrelid = $1', oid)).length > 0
   await restored.query('begin')
   try {
-    // A policy with a subquery names its table: PostgreSQL prints it with the new name meanwhile.
+    // A subquery in a policy can refer to its own table. Rename the table temporarily so that PostgreSQL prints the new name.
     if (hasPolicies && newName !== bareName) await restored.query(`alter table ${name} rename to ${restored.escapeIdentifier(newName)}`)
     return await valuesOf(
       restored,

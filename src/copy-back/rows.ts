@@ -1,4 +1,4 @@
-/** Rows on their way into the live database: first into a temporary table, where they lock nothing, then by one INSERT. */
+/** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
 import { identifier } from '../drivers/postgres-common/sql.ts'
 import { compareRows, type Plan } from './plan.ts'
 import { refuseReusedKeys } from './sequences.ts'
@@ -7,18 +7,18 @@ import { type Column, findTable, type Table } from './tables.ts'
 
 export interface StagedRows {
   count: number
-  /** Moves them to their table. */
+  /** The statement that inserts the staged rows into the target table. */
   insert: string
 }
 
 export interface RowsToCopy {
-  /** SQL for the restored instance, which calls a row `t`. */
+  /** A FROM clause for the restored instance, with the table alias `t`. */
   from: string
   to: Table
   isMerged?: boolean
 }
 
-/** One for each live table that gets rows. */
+/** Returns one row selection for each live table that receives rows. */
 export async function rowsToCopy(sessions: Sessions, plan: Plan): Promise<RowsToCopy[]> {
   const { table, target } = plan
   if (plan.way === 'new table') return [{ from: `${table.name} t`, to: { ...table, name: target } }]
@@ -29,7 +29,7 @@ export async function rowsToCopy(sessions: Sessions, plan: Plan): Promise<RowsTo
     return [{ from: missing, to: { ...plan.existing, columns }, isMerged: true }]
   }
   const all: RowsToCopy[] = []
-  // PostgreSQL routes rows to partitions, but not to tables that inherit.
+  // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
   for (const name of table.isPartitioned ? [table.name] : table.tree) {
     const one = await findTable(sessions.restored, name)
     if (one) all.push({ from: `${one.isPartitioned ? '' : 'only '}${name} t`, to: { ...table, name, columns: writable(one) } })
@@ -39,7 +39,7 @@ export async function rowsToCopy(sessions: Sessions, plan: Plan): Promise<RowsTo
 
 const writable = ({ columns }: Table): Column[] => columns.filter(({ isGenerated }) => !isGenerated)
 
-/** As text: turning it into values runs the checks of domains, which waits until the owner does it. */
+/** Stages the rows as text. Parsing them evaluates domain constraints, so it is deferred to the INSERT, which runs as the owner. */
 export async function stageRows({ restored, live }: Sessions, { from, to, isMerged }: RowsToCopy): Promise<StagedRows> {
   const { name, columns, bareOwner } = to
   const lines = `pg_temp.${uniqueName()}`

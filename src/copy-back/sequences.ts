@@ -1,4 +1,4 @@
-/** Live sequences that were restarted since the backup: they would hand out the keys of the rows that come back. */
+/** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
 import { HoldfastError } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
@@ -6,7 +6,7 @@ import type { Plan } from './plan.ts'
 import { countOf, type Sessions, valuesOf } from './sessions.ts'
 import type { Table } from './tables.ts'
 
-/** The sequence of each column of these tables, and of the partitioned tables that they belong to. */
+/** Selects the sequence of each column of the given tables and of their partitioned ancestors. */
 const SEQUENCES = `with tables (oid) as (
     select to_regclass(name)::oid from unnest($1::text[]) name union select pg_partition_ancestors(to_regclass(name)) from unnest($1::text[]) name
   )
@@ -17,7 +17,7 @@ const SEQUENCES = `with tables (oid) as (
       where adrelid in (table tables) and refclassid = 'pg_class'::regclass
   ) used (relid, number, seqid) join pg_sequence on seqrelid = seqid join pg_attribute on (attrelid, attnum) = (relid, number) order by 3`
 
-/** Names of a restored sequence and of a live one that continues it: under the same name, or for the same column. */
+/** Pairs each restored sequence with the live sequences that have the same name or serve the same column. */
 async function sequencePairs({ restored, live }: Sessions, { tree }: Table): Promise<{ old: string; name: string }[]> {
   const sequencesOf = async (client: Client, tables: readonly string[]) =>
     (await client.query<{ table: string; column: string; name: string }>(SEQUENCES, [tables])).rows
@@ -29,7 +29,7 @@ async function sequencePairs({ restored, live }: Sessions, { tree }: Table): Pro
   })
 }
 
-/** Each with the statement that moves it past the restored one, and never back. */
+/** Returns the live sequences that are behind their restored counterparts, each with a statement that only moves it forward. */
 async function restarted(sessions: Sessions, { table }: Plan): Promise<{ name: string; advance: string }[]> {
   const { restored, live } = sessions
   const found = []
@@ -45,7 +45,7 @@ async function restarted(sessions: Sessions, { table }: Plan): Promise<{ name: s
   return found
 }
 
-/** Throws SOURCE_UNFIT if new rows seem to have the keys of old ones: whatever refers to an old row would get the new one. */
+/** Throws SOURCE_UNFIT if new rows appear to reuse the keys of old rows. References to an old row would then resolve to the new one. */
 export async function refuseReusedKeys(sessions: Sessions, plan: Plan, changed: string): Promise<void> {
   const [sequence] = await restarted(sessions, plan)
   const count = sequence ? await countOf(sessions.restored, changed) : 0
@@ -57,7 +57,7 @@ export async function refuseReusedKeys(sessions: Sessions, plan: Plan, changed: 
   })
 }
 
-/** No other session inserts at that moment. */
+/** Advances restarted sequences to their restored values. For a merge, it locks the table against concurrent inserts. */
 export async function advanceSequences(sessions: Sessions, plan: Plan): Promise<void> {
   if (plan.way === 'new table') return
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''

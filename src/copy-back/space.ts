@@ -5,14 +5,14 @@ import { databaseSpace } from '../drivers/postgres-common/server-space.ts'
 import type { RowsToCopy } from './rows.ts'
 import { type Sessions, valuesOf } from './sessions.ts'
 
-/** An estimate: the temporary table, the table, its indexes, and the WAL of those two. */
+/** Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL for the last two. */
 const COPIES = 5
 
-/** Throws SPACE_SHORT. Only a superuser can ask a server for its free space. */
+/** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
 export async function requireSpace({ restored, live }: Sessions, all: readonly RowsToCopy[]): Promise<void> {
   let need = 0
   for (const { from } of all) need += COPIES * Number(await valuesOf(restored, `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`))
-  // A server without a shell or `df` cannot tell. That is no reason to keep the rows from it.
+  // A server without a shell or `df` cannot report its free space. Skip the check in that case.
   const space = await databaseSpace(live).catch(() => undefined)
   if (space && space.free < need)
     throw new HoldfastError(

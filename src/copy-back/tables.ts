@@ -1,9 +1,9 @@
-/** What the catalog says about a table: the same question for the restored instance and for the live database. */
+/** Reads the description of a table from the system catalogs of the restored instance or the live database. */
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { USERS_PATH } from '../drivers/postgres-common/session.ts'
 import { valuesOf } from './sessions.ts'
 
-/** Names are quoted where SQL needs it, unless they are called bare. */
+/** Names are quoted for SQL, except in the fields that start with `bare`. */
 export interface Table {
   /** `schema.table`. */
   name: string
@@ -11,34 +11,37 @@ export interface Table {
   bareName: string
   bareOwner: string
   isPartitioned: boolean
-  /** Row-level security applies to its owner, too. */
+  /** True if row-level security also applies to the owner. */
   forcesPolicies: boolean
-  /** Some of its triggers on INSERT fire also while a session has triggers switched off. */
+  /** True if an INSERT trigger is ENABLE ALWAYS or ENABLE REPLICA, and so fires in a session that has triggers disabled. */
   hasReplicaTriggers: boolean
-  /** Attaching it as a partition locks a default partition, or the tables that it refers to. */
+  /** True if attaching it as a partition locks a default partition or tables related by a foreign key. */
   attachBlocksOthers: boolean
-  /** Its rights and policies as one text, to tell whether they have changed. */
+  /** Privileges and policies as one string, for detecting changes. */
   access: string
-  /** The table first, then its partitions or the tables that inherit from it. */
+  /** The table itself, followed by its partitions or inheritance children. */
   tree: string[]
   columns: Column[]
-  /** The columns of each key that identifies a row; the primary key first. */
+  /** The columns of each unique key that identifies a row, with the primary key first. */
   keys: string[][]
   /** Sequences that its columns own. */
   sequences: string[]
   /** Triggers that fire on INSERT. */
   triggers: string[]
-  /** Rules with which PostgreSQL refuses INSERT … ON CONFLICT. */
+  /** Rules that make PostgreSQL reject INSERT … ON CONFLICT. */
   rules: string[]
   /** Tables that its foreign keys refer to. */
   references: string[]
-  /** What DROP … CASCADE takes along: views, its place in publications, and foreign keys, policies, defaults or functions that use it. */
+  /**
+   * Objects that DROP … CASCADE also removes: views, publication memberships, and foreign keys, policies, defaults or functions that use
+   * the table.
+   */
   dependents: string[]
 }
 
 export interface Column {
   name: string
-  /** With its collation, as CREATE TABLE takes it. */
+  /** The type and collation in CREATE TABLE syntax. */
   type: string
   isGenerated: boolean
 }
@@ -46,13 +49,15 @@ export interface Column {
 const USER_TABLES = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
 
-/** Names of all tables but partitions. */
+/** Returns the names of all user tables, excluding partitions. */
 export const userTables = (client: Client): Promise<string[]> => valuesOf(client, `${USER_TABLES} and not c.relispartition order by 1`)
 
-/** The table that a person means. Without a schema it is the first on the search path, or the only one of that name. */
+/**
+ * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first on the search path.
+ */
 export async function findTable(client: Client, typed: string): Promise<Table | undefined> {
   const [parts = []] = await valuesOf<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
-    // Not a name at all, like one with an open quote.
+    // The input is not a valid identifier, for example because of an unclosed quote.
     if (error.code === '22023') return []
     throw error
   })
@@ -66,8 +71,9 @@ export async function findTable(client: Client, typed: string): Promise<Table | 
 }
 
 /**
- * A key does not count if it lets a row in twice: a partial one, an expression, a column that may be null. ON CONFLICT refuses a
- * deferrable one, and a key does not reach into tables that inherit, unless they are partitions.
+ * Selects the unique keys that are usable for a merge. Partial keys, expression keys and keys with nullable columns are excluded because
+ * they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects, or inheritance children other than
+ * partitions, which keys do not cover.
  */
 const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
@@ -78,7 +84,7 @@ const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) 
   having bool_and(a.attnotnull) or to_jsonb(i) ->> 'indnullsnotdistinct' = 'true'
   order by i.indisprimary desc, i.indexrelid`
 
-/** What uses the table, its views, their row types or its sequences, and is not a part of them. The names are never translated. */
+/** Selects external objects that depend on the table, its views, their row types or its sequences. The names are not localized. */
 const OTHER_DEPENDENTS = `with dropped (classid, objid) as (
     select 'pg_class'::regclass, oid from views
     union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))

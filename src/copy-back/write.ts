@@ -1,4 +1,4 @@
-/** The one transaction of a copy-back. Everything that it needs from the restored instance was read before it begins. */
+/** Writes the staged tables in one transaction, and keeps a receipt so that a retry can tell whether it committed. */
 import type { CopyBackResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
@@ -20,12 +20,13 @@ export interface Prepared extends Definitions {
 interface Writing {
   isSuperuser: boolean
   triggers: boolean
-  /** May throw: nothing is committed then. */
+  /** Throwing from this hook prevents the commit. */
   beforeCommit(copied: Copied): Promise<void>
 }
 
 export const INTO = 'To get all rows in a new table, add --into NAME'
 
+/** Creates and fills all tables, then commits. It never waits for the restored instance, whose data was read beforehand. */
 export async function writeTables(live: Client, all: readonly Prepared[], writing: Writing): Promise<Copied> {
   await live.query('begin')
   const revokes: string[] = []
@@ -61,7 +62,7 @@ async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser,
     }
     let inserted = 0
     for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
-    // As late as possible: deferred foreign keys may form a cycle.
+    // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
     if (owners[at + 1] !== owner) await fireDeferred(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
     const why = 'a live row has the same unique value, or a trigger left it out'
@@ -71,7 +72,9 @@ async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser,
   return copied
 }
 
-/** Gives warnings: a role that was dropped since keeps no table away. */
+/**
+ * Applies the original privileges. A failed grant, for example to a dropped role, is returned as a warning and does not stop the restore.
+ */
 async function grant(live: Client, { relations, grants }: Prepared): Promise<string[]> {
   for (const name of relations) await revokeAll(live, name)
   const warnings: string[] = []

@@ -1,34 +1,35 @@
-/** Calendars as operators write them: `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00`, `every 30m`. */
+/** Parses calendars such as `Mon-Sat 02:00` or `every 30m`, and computes when they are due, including across daylight saving changes. */
 import { HoldfastError } from './errors.ts'
 
+/** Day names as Temporal spells them. The index is the day number, with 0 for Sunday. */
 export const DAYS = ['SUNDAY', 'MONDAY', 'TUESDAY', 'WEDNESDAY', 'THURSDAY', 'FRIDAY', 'SATURDAY'] as const
 export type Day = (typeof DAYS)[number]
 
-/** The number of the day that is written out or by its first three letters; 0 is Sunday. */
+/** Returns the number (0 is Sunday) of a full or three-letter day name, or undefined if it is not a day. */
 export function findDay(name: string): number | undefined {
   const word = name.toUpperCase()
   const at = DAYS.findIndex((day) => day === word || day.slice(0, 3) === word)
   return at < 0 ? undefined : at
 }
 
-/** Also past the end of the week. */
+/** Returns the day numbers from `first` to `last` inclusive, wrapping around the end of the week. */
 export const daysFrom = (first: number, last: number): number[] =>
   Array.from({ length: ((last - first + 7) % 7) + 1 }, (_, i) => (first + i) % 7)
 
-/** Every `step`th from `start` to `end`. */
+/** Every `step`-th value from `start` to `end`. */
 export interface Steps {
   start: number
   end: number
   step: number
 }
 
-/** What fits a calendar of a Temporal schedule as it is. */
+/** A parsed calendar, in the format of a Temporal schedule's calendar spec. */
 export interface Calendar {
   minute: number | Steps
   hour: number | Steps
   dayOfWeek?: { start: Day; end: Day }[]
   dayOfMonth?: number
-  /** The calendar as it was written. */
+  /** The original text. */
   comment: string
 }
 
@@ -36,7 +37,11 @@ const EXAMPLES =
   '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "hourly", "hourly :15" or "every 30m"'
 const EVERY_HOUR: Steps = { start: 0, end: 23, step: 1 }
 
-/** Throws CONFIG_INVALID saying what a calendar may look like. */
+/**
+ * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00` or `every 30m`.
+ *
+ * @throws CONFIG_INVALID with examples if the text is not a valid calendar.
+ */
 export function parseCalendar(text: string): Calendar {
   const words = text.trim().toLowerCase().split(/\s+/)
   const [first = '', ...rest] = words
@@ -69,7 +74,7 @@ function hourly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'>
   return { minute: Number(found[1]), hour: EVERY_HOUR }
 }
 
-// Only steps that divide the hour or the day: others would not come evenly.
+// The step must divide the hour or the day. Otherwise the intervals would be uneven.
 function every(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
   const found = /^(\d+)(m|h)$/.exec(atMostOne(rest, text) ?? '')
   const step = Number(found?.[1])
@@ -92,7 +97,7 @@ function timeOf(word: string, text: string): { hour: number; minute: number } {
   return { hour, minute }
 }
 
-/** Ranges that never pass the end of the week, as Temporal wants them: `fri-mon` gives Sunday to Monday, Friday to Saturday. */
+/** Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and Friday to Saturday. */
 function daysOf(words: string, text: string): { start: Day; end: Day }[] {
   const chosen = new Set<number>()
   for (const word of words.split(',')) {

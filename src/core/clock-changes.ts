@@ -3,19 +3,20 @@ import { type Calendar, DAYS, type Steps } from './calendar.ts'
 
 const MINUTE_MS = 60_000
 const DAY_MS = 24 * 60 * MINUTE_MS
-/** Clocks stay changed for some weeks at least. */
+/** Interval at which the UTC offset is sampled. Clock changes are at least several weeks apart. */
 const STEP_MS = 5 * DAY_MS
 
+/** A change of a time zone's UTC offset. Times are in epoch milliseconds. */
 export interface ClockChange {
-  /** The first moment by the new clock. */
+  /** The first instant with the new offset. */
   at: number
-  /** The first local time that is left out or repeated, as if it were UTC, and how many minutes are. */
+  /** The first local time that is skipped or repeated, encoded as if it were UTC. `minutes` is the length of that range. */
   from: number
   minutes: number
   repeated: boolean
 }
 
-/** Those between two moments, in their order. */
+/** Returns the clock changes of a time zone between two times in epoch milliseconds, oldest first. */
 export function clockChanges(timeZone: string, begin: number, end: number): ClockChange[] {
   const offsetAt = offsetsOf(timeZone)
   const found: ClockChange[] = []
@@ -34,7 +35,7 @@ export function clockChanges(timeZone: string, begin: number, end: number): Cloc
   return found
 }
 
-/** Minutes that the clocks are ahead of UTC. */
+/** Returns a function that computes the zone's UTC offset in minutes at a time. */
 function offsetsOf(timeZone: string): (at: number) => number {
   const format = new Intl.DateTimeFormat('en-US', { timeZone, timeZoneName: 'longOffset' })
   return (at) => {
@@ -43,18 +44,21 @@ function offsetsOf(timeZone: string): (at: number) => number {
   }
 }
 
-/** A run whose time is left out, or would come twice, and takes place at another time of that day. */
+/** A scheduled run that is moved because a clock change skips or repeats its local time. */
 export interface MovedRun {
   change: ClockChange
-  /** As if they were UTC. */
+  /** The scheduled local time. It and the replacement `instead` are encoded as if they were UTC. */
   local: number
   instead: number
-  /** The moments that are passed over, and the one at which it runs. */
+  /** The instants at which the run must not start. `at` is the instant at which it starts. */
   skipped: number[]
   at: number
 }
 
-/** One hour later, or whatever the clocks change by. A calendar that names that time as well loses nothing. */
+/**
+ * Returns the runs that clock changes affect, each postponed by the length of the change. A run is not moved if the calendar also matches
+ * the later time.
+ */
 export function movedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
   return changes.flatMap((change) => {
     const { at, from, minutes, repeated } = change

@@ -1,11 +1,11 @@
 /** Commands that Holdfast tells people to run. */
 import { shellWord } from './shell.ts'
 
-/** What is restored, and where to; as the input of the workflow `restore` has it. */
+/** The fields of the `restore` workflow's input that appear in its command line. */
 export interface RestoreWords {
   source: string
   recoveryPoint: string
-  /** Without it the command is refused, and says what to confirm. */
+  /** The fingerprint of the live target. Without it, the command is refused and prints the fingerprint. */
   confirm?: string
   parts?: readonly string[] | undefined
   into?: string | undefined
@@ -16,7 +16,7 @@ export interface RestoreWords {
   safetyBackup?: boolean
 }
 
-/** A restore in place, with everything that was chosen: without it the command would bring back something else. */
+/** Returns the command for a restore in place. It includes every given option, so that it restores exactly the same data. */
 export function restoreInPlace({ source, recoveryPoint, confirm, parts, safetyBackup = true, ...chosen }: RestoreWords): string {
   const { into, mode, to, toSequence, repository } = chosen
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
@@ -26,5 +26,6 @@ export function restoreInPlace({ source, recoveryPoint, confirm, parts, safetyBa
   return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
 }
 
+/** Returns the command that copies tables from a restored instance into the live database. */
 export const copyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
   ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${shellWord(name)}`)].join(' ')

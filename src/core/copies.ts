@@ -1,4 +1,4 @@
-/** Which points of a source get a copy in another repository now. Pure. */
+/** Decides which recovery points to replicate, and when a read falls back to a replica repository. */
 import type { PointKind } from './ids.ts'
 import { newestFirst, newestOf, objectionTo } from './points.ts'
 import type { PointSummary } from './records.ts'
@@ -7,31 +7,37 @@ import { archiveOf } from './transitions.ts'
 
 export interface CopyWish {
   kinds?: readonly PointKind[] | undefined
-  /** Only so many of the newest. */
+  /** Replicate only this many of the newest recovery points. */
   newest?: number | undefined
-  /** Points in an archive that can be read all the same, because somebody has asked for them. */
+  /** IDs of archived recovery points that were retrieved and are readable. */
   thawed?: ReadonlySet<string> | undefined
-  /** How long points stay there: what would go again at once is not brought. */
+  /** The retention rules of the replica repository. Recovery points that they would prune immediately are not replicated. */
   rules: RetentionRules
-  /** Points that this run brings at most. */
+  /** Maximum number of recovery points for this run. */
   most: number
 }
 
+/** The recovery points to replicate in one run, and the skipped recovery points. */
 export interface CopyChoice {
-  /** In the order in which they are brought: the newest first, and before each what it needs. */
+  /** In transfer order: repairs of damaged replicas (`again`), then the newest first, each preceded by its dependencies. */
   points: { id: string; again?: true }[]
-  /** What the rules there would keep and something speaks against, the newest first. */
+  /** Recovery points that the replica repository would keep, but that failed verification or are archived. Newest first. */
   passedOver: { id: string; why: string }[]
-  /** So many more of these. */
+  /** Number of skipped recovery points that `passedOver` does not list. */
   unnamed: number
-  /** So many more wait for the next run. */
+  /** Number of recovery points that remain for the next run. */
   left: number
 }
 
-/** Of what is passed over: a run's history and its record have an end. */
+/** Limits `passedOver`, to keep the workflow history and the audit record small. */
 const MOST_NAMED = 50
 
-/** `here` are the points of the source, `there` those of the other repository that are of it. */
+/**
+ * Selects the recovery points of one source to replicate now.
+ *
+ * @param primary - The recovery points in the source's own repository.
+ * @param replica - The source's recovery points in the replica repository.
+ */
 export function chooseCopies(here: readonly PointSummary[], there: readonly PointSummary[], wish: CopyWish, now: Date): CopyChoice {
   const wanted = here
     .filter(({ kind }) => isCopiedKind(kind, wish.kinds))
@@ -73,14 +79,17 @@ export function behindSince(
   return new Date(Math.min(oldest, Date.parse(newestCopy.createdAt) + next - oldest)).toISOString()
 }
 
-/** Of points that are older than the last of the newest nothing would be brought, whatever speaks against them. */
+/**
+ * Returns the candidates down to the last of the `newest` usable ones. Older ones would not be replicated anyway, so they are not reported
+ * as skipped.
+ */
 function reached(wanted: { point: PointSummary }[], sound: PointSummary[], newest: number | undefined): PointSummary[] {
   const last = newest === undefined ? undefined : sound[newest - 1]
   const points = wanted.map(({ point }) => point)
   return last ? points.slice(0, points.indexOf(last) + 1) : points
 }
 
-/** What a repository needs that has none of it yet is brought before it grows old: here it would have to be thawed. */
+/** Returns the reason to skip a recovery point that is in an archive storage class and was not retrieved. */
 function archived(point: PointSummary, here: readonly PointSummary[], thawed: ReadonlySet<string> | undefined): string | undefined {
   const archive = thawed?.has(point.id) ? undefined : archiveOf(point, here)
   return archive && `it is in ${archive}. To retrieve it: holdfast copy --retrieve`
@@ -88,7 +97,7 @@ function archived(point: PointSummary, here: readonly PointSummary[], thawed: Re
 
 const has = (points: readonly PointSummary[], id: string) => points.some((point) => point.id === id)
 
-/** A proof of these depths looked at the objects where they are: that it failed is repaired by bringing them again. */
+/** Verification at the depths `list` and `read` checks the stored objects, so replicating them again repairs such a failure. */
 const isDamaged = ({ proof }: PointSummary) => proof?.ok === false && (proof.depth === 'list' || proof.depth === 'read')
 
 function staying(wanted: PointSummary[], there: readonly PointSummary[], rules: RetentionRules, now: Date): PointSummary[] {

@@ -1,9 +1,13 @@
-/** Durations and sizes as the configuration writes them. */
+/** Parses and formats durations, sizes and times, for the configuration and for display. */
 import { HoldfastError } from './errors.ts'
 
 const SECONDS: Record<string, number> = { s: 1, m: 60, h: 3600, d: 86_400 }
 
-/** `15m` is 900. */
+/**
+ * Converts a duration such as `15m` to seconds. The units are `s`, `m`, `h` and `d`.
+ *
+ * @throws CONFIG_INVALID if the text is not a duration.
+ */
 export function seconds(duration: string): number {
   const found = /^(\d+)([smhd])$/.exec(duration)
   if (!found)
@@ -13,10 +17,14 @@ export function seconds(duration: string): number {
   return Number(found[1]) * (SECONDS[found[2] ?? ''] ?? 1)
 }
 
-// As PostgreSQL counts: 16MB is the size of a segment of its write-ahead log.
+// Powers of 1024, as in PostgreSQL, so that `16MB` is the size of a WAL segment.
 const BYTES: Record<string, number> = { B: 1, kB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 
-/** `16MB` is 16 777 216. */
+/**
+ * Converts a size such as `16MB` to bytes, in powers of 1024.
+ *
+ * @throws CONFIG_INVALID if the text is not a size.
+ */
 export function bytesOf(size: string): number {
   const found = /^(\d+)(B|kB|MB|GB|TB)$/.exec(size)
   if (!found)
@@ -26,7 +34,7 @@ export function bytesOf(size: string): number {
   return Number(found[1]) * (BYTES[found[2] ?? ''] ?? 1)
 }
 
-/** The other way round, with one digit after the point: 16 777 216 is `16MB`. */
+/** Formats bytes in the units of the configuration (powers of 1024) with at most one decimal: 16,777,216 becomes `16MB`. */
 export function sizeText(bytes: number): string {
   const [unit, size] = Object.entries(BYTES).findLast(([, size]) => bytes >= size) ?? ['B', 1]
   return `${Number((bytes / size).toFixed(1))}${unit}`

@@ -1,18 +1,20 @@
 /**
- * The one registry of error codes. A code is public: operators search for it, scripts match on it, the documentation
- * lists exactly these (a test compares). Codes are only ever added.
+ * Error codes, exit codes and `HoldfastError`.
+ *
+ * Error codes are public API: operators search for them and scripts match on them. Never rename or remove one. A test checks that the
+ * documentation lists exactly these codes.
  */
 
 export interface ErrorEntry {
-  /** True where the same call may succeed later without anybody changing anything. */
+  /** True if the same call may succeed later without intervention. */
   readonly retryable: boolean
-  /** Exit code of the command line that ends on this error. */
+  /** Exit code of the CLI when it ends with this error. */
   readonly exitCode: number
-  /** What the operator does next, when the place that threw had nothing better to say. */
+  /** The default advice for the operator, used if the error has no more specific `next`. */
   readonly next: string
 }
 
-/** Exit codes of the command line; listed in its help. */
+/** Exit codes of the CLI, which its help lists. */
 export const EXIT = {
   ok: 0,
   failed: 1,
@@ -28,6 +30,7 @@ export const EXIT = {
 
 const entry = (retryable: boolean, exitCode: number, next: string): ErrorEntry => ({ retryable, exitCode, next })
 
+/** The defaults of each error code: whether it is retryable, its exit code, and the advice for the operator. */
 export const ERRORS = {
   CONFIG_INVALID: entry(false, EXIT.usage, 'correct the named keys in holdfast.yaml and run holdfast doctor'),
   INPUT_INVALID: entry(false, EXIT.usage, 'correct what the message names'),
@@ -139,20 +142,24 @@ export const ERRORS = {
   UNEXPECTED: entry(true, EXIT.failed, "this looks like a bug: check the run in the Temporal UI and the worker's log, then report it"),
 } as const satisfies Record<string, ErrorEntry>
 
+/** A public error code, such as `NOT_FOUND`. */
 export type ErrorCode = keyof typeof ERRORS
 
 export interface ErrorOptions {
-  /** The thing it is about: a key, a source, a path. */
+  /** The subject of the error, such as an object key, a source name or a path. */
   object?: string
-  /** The next thing to do or the command to type; overrides the registry's. */
+  /** The next step or command for the operator. Overrides the default of the error code. */
   next?: string
   details?: Record<string, unknown>
   cause?: unknown
-  /** Overrides the registry for this occurrence: true where the caller knows that a retry may help. */
+  /** Overrides the default of the error code. */
   retryable?: boolean
 }
 
-/** The error everything in Holdfast throws on purpose: code, object, next step. Drivers know no other. */
+/**
+ * The error class for every expected failure. It has a public `code`, the `object` concerned, and the `next` step for the operator. Drivers
+ * must not throw other errors on purpose.
+ */
 export class HoldfastError extends Error {
   readonly code: ErrorCode
   readonly object: string | undefined
@@ -171,35 +178,38 @@ export class HoldfastError extends Error {
   }
 }
 
-/** The message of anything thrown, on one line. */
+/** Returns the message of an `Error`, or any other thrown value as a string. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message : String(error)
 }
 
-/** The parts of a failure, which it carries as details beside its message. */
+/** The structured fields that a Temporal failure carries in its details. */
 export interface FailureParts {
-  /** What failed and why, without the next step. */
+  /** The failure and its cause, without the next step. */
   reason?: string
   object?: string | undefined
   next?: string | undefined
-  /** Of a refusal that asks for a confirmation: what to confirm. */
+  /** The fingerprint to confirm, if the operation was refused for lack of a confirmation. */
   fingerprint?: string
-  /** The restore that it would confirm, and what whoever confirms says with it. */
+  /** The recovery point that the confirmation would restore, and the statement that the operator makes by confirming. */
   confirms?: { recoveryPoint: string; meaning: string }
 }
 
-/** A failure as Temporal takes it. Its UI shows the message only, so the next step is in there too; programs read the details. */
+/**
+ * Returns the message and details for a Temporal failure. The message includes the next step, because the Temporal UI shows only the
+ * message.
+ */
 export function asFailure(reason: string, parts: Omit<FailureParts, 'reason'>): { message: string; details: [FailureParts] } {
   const { next } = parts
   return { message: next === undefined ? reason : `${reason}. Next: ${next}`, details: [{ ...parts, reason }] }
 }
 
-/** The reason and the rest of what a failure carries. One that was not made by `asFailure` has its message as the reason. */
+/** Returns the structured fields of a Temporal failure. If it was not built with `asFailure`, `reason` is its message. */
 export function partsOfFailure({ message, details }: { message: string; details?: unknown[] | null }): FailureParts & { reason: string } {
   const [parts = {}] = (details ?? []) as FailureParts[]
   return { ...parts, reason: parts.reason ?? message }
 }
 
-/** Whether what stands there is not what was written there; all else is trouble of the store, or of who asks. */
+/** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
 export const isUnsound = (error: unknown): error is HoldfastError =>
   error instanceof HoldfastError && (error.code === 'SIGNATURE_INVALID' || error.code === 'INTEGRITY')

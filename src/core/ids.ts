@@ -1,5 +1,6 @@
-/** Ids of recovery points: they sort by time, read well, and say what the point was for. */
+/** Kinds and IDs of recovery points. An ID contains its creation time and kind, and sorts chronologically. */
 
+/** The kinds of recovery points. `pre_restore` is the safety backup before a restore in place, and `adopted` is an imported backup. */
 export const POINT_KINDS = [
   'manual',
   'scheduled',
@@ -14,21 +15,21 @@ export const POINT_KINDS = [
 ] as const
 export type PointKind = (typeof POINT_KINDS)[number]
 
-/** The kind of the points that a schedule of this name makes; undefined where it makes none. */
+/** Returns the kind of recovery point that a schedule with this name creates, or undefined if it creates none. */
 export function kindOfSchedule(name: string): PointKind | undefined {
-  // A logical dump has no kind of its own: it says that nobody asked for it by hand.
+  // Logical dumps have no kind of their own. `scheduled` distinguishes them from manual backups.
   return name === 'logical' ? 'scheduled' : POINT_KINDS.find((kind) => kind === name)
 }
 
 const SHAPE = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?)(?:_(\d+))?$/
 
-/** `20251018_214530_manual`, in UTC; `attempt` > 1 gives a suffix for a collision within one second. */
+/** Returns an ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a collision within one second. */
 export function pointId(at: Date, kind: PointKind, attempt = 1): string {
   const stamp = at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)
   return attempt > 1 ? `${stamp}_${kind}_${attempt}` : `${stamp}_${kind}`
 }
 
-/** The moment and kind of an id, or undefined where it is not one. */
+/** Returns the time and kind in a recovery point ID, or undefined if the text is not an ID. */
 export function parsePointId(id: string): { at: Date; kind: PointKind } | undefined {
   const found = SHAPE.exec(id)
   if (!found) return undefined
@@ -37,7 +38,7 @@ export function parsePointId(id: string): { at: Date; kind: PointKind } | undefi
   return { at: new Date(`${y}-${mo}-${d}T${h}:${mi}:${s}Z`), kind: kind as PointKind }
 }
 
-/** A moment as part of an object key: sorts by time, legal in every store. */
+/** Formats a time like `20251018T214530123Z`, which sorts chronologically and is valid in the object keys of every store. */
 export function stamp(at: Date): string {
   return at.toISOString().replace(/[-:.]/g, '')
 }

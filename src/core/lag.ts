@@ -1,17 +1,17 @@
-/** Whether a standby is too far behind to take over without losing more than was agreed. Pure. */
+/** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
 import { span } from './readable.ts'
 
 export interface Behind {
   lag: { known: boolean; bytes?: number; seconds?: number; text: string }
-  /** One of both. */
+  /** Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
   maxLagSeconds?: number
 }
 
-/** Why somebody has to accept the loss first; undefined where nobody has to. */
+/** Returns a message if the lag is unknown or above the limit, so an operator must accept the loss. Otherwise returns undefined. */
 export function tooFarBehind({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: Behind): string | undefined {
   const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
-  // Whoever has replayed everything is not late, however old the last transaction is.
+  // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.
   const isLate = maxLagSeconds !== undefined && bytes > 0 && seconds > maxLagSeconds
   if (known && bytes <= maxLagBytes && !isLate) return undefined
   return `${text}; the limit is ${maxLagSeconds === undefined ? `${maxLagBytes} bytes` : span(maxLagSeconds)}`

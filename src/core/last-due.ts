@@ -4,10 +4,13 @@ import { clockChanges, movedRuns } from './clock-changes.ts'
 
 const MINUTE_MS = 60_000
 const DAY_MS = 24 * 60 * MINUTE_MS
-/** Longer than the longest month: a calendar names some day of each. */
+/** How far to search back. Every calendar matches at least once in 32 days. */
 const HOURS = 32 * 24
 
-/** The last run up to `now`; what a clock change leaves out or repeats is due at another time of that day. */
+/**
+ * Returns the last time at or before `now` at which the calendar was due, in epoch milliseconds. It accounts for runs that a clock change
+ * moves.
+ */
 export function lastDue(calendar: Calendar, timezone: string, now: number): number | undefined {
   const named = lastNamed(calendar, timezone, now)
   const moved = movedRuns(calendar, clockChanges(timezone, now - 2 * DAY_MS, now + DAY_MS)).at(-1)
@@ -16,7 +19,7 @@ export function lastDue(calendar: Calendar, timezone: string, now: number): numb
   return moved.skipped.includes(named) ? lastNamed(calendar, timezone, Math.min(...moved.skipped) - 1) : named
 }
 
-/** The last moment that the calendar names in that time zone. */
+/** Returns the last instant at or before `now` whose local time matches the calendar. */
 function lastNamed({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: string, now: number): number | undefined {
   const read = clockOf(timezone)
   let at = now - (now % MINUTE_MS)
@@ -27,13 +30,13 @@ function lastNamed({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: 
       (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= local.day && local.day <= DAYS.indexOf(end)))
     const found = isDay && lastOf(hour, local.hour) === local.hour ? lastOf(minute, local.minute) : undefined
     if (found !== undefined) return at - (local.minute - found) * MINUTE_MS
-    // The last minute of the hour before, by the clock there: some zones are half an hour off.
+    // Go to the last minute of the previous local hour. Some zones are offset from UTC by half an hour.
     at -= (local.minute + 1) * MINUTE_MS
   }
   return undefined
 }
 
-/** The greatest that the steps name, up to `most`. */
+/** Returns the greatest value of the range that does not exceed `most`. */
 function lastOf(steps: number | Steps, most: number): number | undefined {
   const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
   return most < start ? undefined : start + Math.floor((Math.min(most, end) - start) / step) * step

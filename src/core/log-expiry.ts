@@ -1,44 +1,51 @@
 /** Which segments of a log may go: from the old end on, as far as they are old enough and no recovery point is replayed with them. Pure. */
 import type { Entries } from './log.ts'
 
+/** An archived log segment. */
 export interface LogSegment extends Entries {
   name: string
-  /** No entry of it is later than this. */
+  /** No entry in the segment was written after this time. */
   archivedAt: Date
 }
 
 export interface LogExpiry {
-  /** Names of what goes, oldest first. */
+  /** Names of the segments to prune, oldest first. */
   go: string[]
-  /** So many more are old enough, and stay because a point needs them, or one before them. */
+  /** Number of expired segments that are kept because a recovery point needs them or an earlier segment. */
   needed: number
 }
 
-/** What goes of an archive, and why the rest stays. */
+/** The segments to prune from one archive, and the reasons for keeping the others. */
 export interface LogPlan {
   archive: string
   keep: string
   segments: number
   bytes: number
-  /** The first and the last that go. */
+  /** `first` and `last` are the names of the first and last segment to prune. */
   first?: string
   last?: string
   needed?: { segments: number; by: string }
-  /** Why nothing may go; `unhealthy` where that is nothing to wait for. */
+  /** The reason why nothing can be pruned. `unhealthy` is set if waiting will not resolve it. */
   left?: string
   unhealthy?: true
-  /** Where the lock of an object ended it: of what was to go, only what is before this segment went. */
+  /** The segment whose object lock stopped the pruning. Only the segments before it were deleted. */
   locked?: string
 }
 
-/** `segments` in the order of their entries; up to the entry `through` no point needs any. */
+/**
+ * Selects the oldest segments that have expired and that no recovery point needs. Pruning them leaves no gap.
+ *
+ * @param segments - Sorted by entry number.
+ * @param through - No recovery point needs the entries up to and including this number.
+ * @param before - Segments that were archived before this time have expired.
+ */
 export function planLogExpiry(segments: readonly LogSegment[], through: number, before: Date): LogExpiry {
   const old = leading(segments, ({ archivedAt }) => archivedAt < before)
   const go = leading(old, ({ last }) => last <= through)
   return { go: go.map(({ name }) => name), needed: old.length - go.length }
 }
 
-/** Those before the first of which it does not hold: what lies behind that stays, so that no gap is made. */
+/** Returns the leading items that satisfy the predicate. */
 function leading<T>(all: readonly T[], holds: (one: T) => boolean): readonly T[] {
   const at = all.findIndex((one) => !holds(one))
   return at < 0 ? all : all.slice(0, at)

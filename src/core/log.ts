@@ -1,25 +1,35 @@
-/** Segments of a log by the entries that are in them, as their names say it. Pure. */
+/** Gap detection and retention planning for log segments whose names contain a range of entry numbers. */
 
+/** The first and last entry number of a log segment, inclusive. */
 export interface Entries {
   first: number
   last: number
 }
 
-/** The entries of a segment, by an expression with the groups `first` and `last`; undefined for another name. */
+/**
+ * Reads the entry range from a segment name, using a pattern with the groups `first` and `last`. Returns undefined if the name does not
+ * match.
+ */
 export function entriesOf(names: RegExp, name: string): Entries | undefined {
   const { first, last } = names.exec(name)?.groups ?? {}
   return first !== undefined && last !== undefined ? { first: Number(first), last: Number(last) } : undefined
 }
 
-/** For sort(). */
+/** Comparator that sorts segments by first entry, then by last entry. */
 export const byEntries = (a: Entries, b: Entries): number => a.first - b.first || a.last - b.last
 
+/** A range of missing entry numbers, inclusive. */
 export interface Gap {
   from: number
   to: number
 }
 
-/** Every hole between two segments, which may overlap; they come in the order of their entries. Up to `after` all is there. */
+/**
+ * Returns the ranges of entries that no segment contains.
+ *
+ * @param segments - Sorted with `compareEntryRanges`. They may overlap.
+ * @param after - Entries up to this number count as present. By default, the search starts at the first segment.
+ */
 export function gapsIn(segments: readonly Entries[], after = (segments[0]?.first ?? 1) - 1): Gap[] {
   const gaps: Gap[] = []
   let through = after

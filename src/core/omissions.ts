@@ -1,13 +1,15 @@
-/** Omissions: data of a source that a backup does not contain, with the reason. Drivers record them, and every surface prints them. */
+/** Records and formats omissions: data of a source that a backup does not contain, with the reason. */
 import type { Omission } from './records.ts'
 
-/** Limits that keep a manifest and a workflow history small, however much was left out. Counts stay exact. */
+/** Limits that keep manifests and workflow histories small. Counts remain exact. */
 const MAX_REASONS = 20
 const MAX_NAMES = 20
 const MAX_TEXT_LENGTH = 300
 
+/** Why items were left out, and how to include them. */
 export type OmissionReason = Pick<Omission, 'cause' | 'reason' | 'next'>
 
+/** Collects the omissions of one backup. */
 export interface Omissions {
   /**
    * Records that the backup does not contain the named items. Calls with the same reason are merged.
@@ -15,7 +17,7 @@ export interface Omissions {
    * @param count - The number of items, if the caller has not kept every name. With 0, nothing is recorded.
    */
   add(reason: OmissionReason, names: readonly string[], count?: number): void
-  /** Returns the value for `Captured.omissions`. Omissions that degrade the run come first. */
+  /** Returns the value for `BackupOutput.omissions`. Omissions that degrade the run come first. */
   list(): Omission[]
 }
 
@@ -39,17 +41,18 @@ export function createOmissions(): Omissions {
 
 const keyOf = ({ cause, reason }: OmissionReason): string => `${cause} ${reason}`
 
-/** Names come from the source: escape control characters, so that a name cannot forge a line or drive a terminal. */
+/** Escapes control characters. Names come from the source, and must not be able to forge a line or control a terminal. */
 function printable(text: string): string {
   const escaped = text.replace(/\p{Cc}/gu, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)
   if (escaped.length <= MAX_TEXT_LENGTH) return escaped
-  // Keep the end too: it has the file name of a path, and the cause of an error.
+  // Keep the end too, because it contains the file name of a path or the cause of an error.
   return `${escaped.slice(0, MAX_TEXT_LENGTH / 2)}…${escaped.slice(-MAX_TEXT_LENGTH / 2)}`.toWellFormed()
 }
 
 /** The reason for items that the user's configuration does not select. `setting` is the name of the setting in holdfast.yaml. */
 export const excludedBy = (setting: string): OmissionReason => ({ cause: 'configured', reason: `excluded by the setting ${setting}` })
 
+/** The reason for items that were deleted while the backup ran. */
 export const VANISHED: OmissionReason = { cause: 'vanished', reason: 'deleted during the backup' }
 
 /** True if the user has reason to expect the items in the backup. Such an omission makes the run degraded (exit code 3). */

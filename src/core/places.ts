@@ -1,17 +1,20 @@
 /** What several repositories may give, asked one after the other. Pure but for the asking. */
 import { HoldfastError } from './errors.ts'
 
-/** What says that the repository is at fault, and not the point: another one may give it. */
+/** Error codes that indicate a problem with one repository, so a replica repository may succeed. */
 export const AT_FAULT: readonly string[] = ['STORE_UNREACHABLE', 'STALLED', 'STORE_DENIED', 'NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID']
 
+/** The error of one repository during a fallback. `place` is the repository name. */
 export interface PlaceFailure {
   place: string
   error: HoldfastError
 }
 
 /**
- * What the first place gives that gives anything, and what those before it failed with. Throws what `goesOn` says is no matter
- * of one place only.
+ * Calls `read` for each repository in order, until one call returns a value other than undefined.
+ *
+ * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. All other errors are rethrown.
+ * @returns The value (`given`), or undefined if no repository had one, and the errors of the repositories tried.
  */
 export async function firstOf<T>(
   places: readonly string[],

@@ -1,4 +1,4 @@
-/** Which base and which timeline lead to a point in time, and what can be reached at all. Pure. */
+/** Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for a target. */
 import { HoldfastError } from './errors.ts'
 import {
   type Archive,
@@ -16,7 +16,7 @@ import {
   wayOf,
 } from './wal.ts'
 
-/** One moment or position; drivers know it as TargetMoment. */
+/** A recovery target. Exactly one field must be set, apart from the optional `timeline`. */
 export interface TargetMoment {
   time?: string
   lsn?: string
@@ -26,7 +26,7 @@ export interface TargetMoment {
   timeline?: number
 }
 
-/** A backup to replay from, as far as planning needs it. */
+/** The properties of a base backup that planning needs. */
 export interface PitrBase {
   label: string
   timeline: number
@@ -34,19 +34,20 @@ export interface PitrBase {
   walStart: string
   walStop: string
   lsnStop: string
-  /** Whole seconds, as engines keep it: the backup may have ended up to a second later. */
+  /** Engines record whole seconds, so the backup may have ended up to one second later. */
   stoppedAt: string
-  /** The first transaction number that was not yet given when the backup had ended. */
+  /** The first transaction ID that was still unassigned when the backup ended. */
   nextXid?: string
-  /** The restore point that was written after it, where there is one. */
+  /** The restore point that was created after the backup, if any. */
   restorePoint?: { name: string; lsn: string }
 }
 
+/** A range on one timeline in which every moment is recoverable. */
 export interface Window {
   timeline: number
   from: { lsn: string; time: string; label: string }
   to: { lsn: string; time: string; wal: string }
-  /** Nothing but the backup itself: the WAL after it has expired. */
+  /** Set if only the backup itself can be restored, because the WAL after it was pruned. */
   alone?: true
 }
 export interface Gap {
@@ -54,16 +55,18 @@ export interface Gap {
   afterWal: string
   beforeWal: string
   missing: number
-  /** What is missing, where that is not segments. */
+  /** The unit of `missing`, if it is not segments. */
   counts?: 'entries'
-  /** Taken away by retention, and no loss: from here to the next backup no moment was to stay recoverable. */
+  /** Set if retention pruned the WAL on purpose. Such a gap is not a data loss. */
   expired?: true
 }
+/** The recoverable ranges of an archive, and the gaps between them. */
 export interface Windows {
   windows: Window[]
   gaps: Gap[]
 }
 
+/** The base backup and timeline that were selected for a target. */
 export interface PitrChoice {
   label: string
   timeline: number
@@ -71,7 +74,7 @@ export interface PitrChoice {
   window: Window
 }
 
-/** Engines and stores keep whole seconds: a moment of theirs may be up to this much later. */
+/** Engines and stores record whole seconds, so the real time may be up to this much later. */
 const WHOLE_SECOND_MS = 1000
 
 interface Branch {
@@ -80,7 +83,10 @@ interface Branch {
   window: Window
 }
 
-/** What can be recovered: from the first backup of each unbroken run to its end; and the holes after the oldest backup. */
+/**
+ * Returns the recovery windows, each from the first backup in a contiguous range of WAL to the end of that range, and the gaps after the
+ * oldest backup.
+ */
 export function windowsOf(archive: Archive, bases: readonly PitrBase[]): Windows {
   const timelines = [...new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))].sort(
     (a, b) => a - b,
@@ -110,8 +116,13 @@ export function windowsOf(archive: Archive, bases: readonly PitrBase[]): Windows
 }
 
 /**
- * The backup to begin with and the timeline to follow: the newest backup that stopped before the target on a way with
- * all its WAL. Throws TARGET_OUT_OF_RANGE with the first and last moment, TARGET_AMBIGUOUS where branches differ there.
+ * Selects the base backup and timeline for a target: the newest backup that ended before the target and has contiguous WAL up to it.
+ *
+ * @param options - With `systemId`, only the backups of that database system are considered.
+ * @throws INPUT_INVALID if the target is malformed.
+ * @throws NOT_FOUND if there is no backup.
+ * @throws TARGET_OUT_OF_RANGE if the target is not recoverable. The message names the recoverable range.
+ * @throws TARGET_AMBIGUOUS if several timelines differ at the target, or if all backups belong to another database system.
  */
 export function choosePitrBase(
   all: readonly PitrBase[],
@@ -129,7 +140,7 @@ export function choosePitrBase(
   return { label: only.base.label, timeline: only.timeline, base: only.base, window: only.window }
 }
 
-/** What the target says, read once: times only with an offset. */
+/** A parsed target. `at` is in epoch milliseconds. */
 type Goal =
   | { kind: 'time'; at: number }
   | { kind: 'lsn'; lsn: bigint }
@@ -137,6 +148,11 @@ type Goal =
   | { kind: 'name'; name: string }
   | { kind: 'latest' }
 
+/**
+ * Validates and parses a recovery target.
+ *
+ * @throws INPUT_INVALID unless exactly one well-formed target is set. A time must include its UTC offset.
+ */
 export function goalOf(target: TargetMoment): Goal {
   const named = (['time', 'lsn', 'xid', 'name'] as const).filter((key) => target[key] !== undefined)
   if (named.length + (target.latest ? 1 : 0) !== 1) throw badTarget('a target needs exactly one of time, lsn, xid, name, latest')
@@ -154,7 +170,7 @@ export function goalOf(target: TargetMoment): Goal {
   return { kind: 'latest' }
 }
 
-/** The newest usable base on the timeline, if the goal can be reached on it. */
+/** Returns the newest usable base backup on the timeline, or an empty list if the target is not reachable on it. */
 function branchesTo(goal: Goal, timeline: number, archive: Archive, bases: readonly PitrBase[]): Branch[] {
   const runs = runsOf(timeline, archive)
     .map((run) => ({ run, usable: basesIn(run, timeline, archive, bases) }))
@@ -167,7 +183,8 @@ function branchesTo(goal: Goal, timeline: number, archive: Archive, bases: reado
     const base = baseFor(goal, candidate.usable, candidate.run, candidate.run.last.number === end, archive)
     if (base) return branch(candidate, base)
   }
-  // Where a transaction or a name of others stands is not known: the oldest base of the newest run surely sees most of it.
+  // The position of a transaction ID or of a foreign restore point is unknown. The oldest backup of the newest WAL range is the most likely
+  // to precede it.
   const newest = runs.at(-1)
   return newest && (goal.kind === 'xid' || goal.kind === 'name') ? branch(newest, newest.usable[0] as PitrBase) : []
 }
@@ -183,10 +200,10 @@ function baseFor(goal: Goal, usable: PitrBase[], run: Run, lastRun: boolean, arc
       return goal.lsn <= segmentEnd(run.last.number, archive.segmentBytes)
         ? newest((base) => parseLsn(base.lsnStop) <= goal.lsn)
         : undefined
-    // Beyond a gap there is no latest: replay would end at the gap and call it the end.
+    // `latest` is only reachable in the last range. Otherwise replay would stop at a gap and treat it as the end of the WAL.
     case 'latest':
       return lastRun ? usable.at(-1) : undefined
-    // Only a base that ended before the number was given is surely before its commit.
+    // A backup certainly precedes the commit only if it ended before the transaction ID was assigned.
     case 'xid':
       return newest((base) => base.nextXid !== undefined && BigInt(base.nextXid) <= goal.xid)
     case 'name':
@@ -194,7 +211,7 @@ function baseFor(goal: Goal, usable: PitrBase[], run: Run, lastRun: boolean, arc
   }
 }
 
-/** Of branches that are still one at the goal, only the first: the state there is the same. */
+/** Removes timelines that have not diverged from an earlier candidate at the target, because they yield the same state. */
 function withoutShared(reach: Branch[], goal: Goal, archive: Archive): Branch[] {
   return reach.filter((branch, index) => !reach.slice(0, index).some((earlier) => beforeParting(goal, earlier, branch, archive)))
 }
@@ -204,14 +221,14 @@ function beforeParting(goal: Goal, one: Branch, other: Branch, archive: Archive)
   if (parted === undefined) return false
   if (goal.kind === 'lsn') return goal.lsn <= parted
   if (goal.kind !== 'time') return false
-  // The moment of the parting is not known; that the segment before it was already archived then, is.
+  // The time of the fork is unknown, but it is later than the time at which the preceding segment was archived.
   const before = archive.segments.filter(
     ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentOf(parted, archive.segmentBytes) - 1,
   )
   return before.some(({ storedAt }) => goal.at <= Date.parse(storedAt))
 }
 
-/** Bases whose own WAL lies in the run and that stopped before the way left their timeline; oldest stop first. */
+/** Returns the backups in the timeline's history whose own WAL is inside the range, sorted by end LSN. */
 export function basesIn<Base extends PitrBase>(run: Run, timeline: number, archive: Archive, bases: readonly Base[]): Base[] {
   return bases
     .filter(
@@ -223,6 +240,7 @@ export function basesIn<Base extends PitrBase>(run: Run, timeline: number, archi
     .sort((a, b) => (parseLsn(a.lsnStop) < parseLsn(b.lsnStop) ? -1 : 1))
 }
 
+/** True if the backup is on the timeline, or ended on an ancestor timeline before the fork. */
 export function onWay(base: PitrBase, timeline: number, { histories }: Archive): boolean {
   if (base.timeline === timeline) return true
   const fork = histories[timeline]?.find((ancestor) => ancestor.timeline === base.timeline)
@@ -230,8 +248,8 @@ export function onWay(base: PitrBase, timeline: number, { histories }: Archive):
 }
 
 /**
- * What retention leaves ends where a backup ends and goes on where one begins. A hole that archiving left does not end there:
- * the mark after a backup was in the archive before that was a point.
+ * True if retention caused the gap: it starts at the end of one backup and ends at the start of another.
+ * A gap from failed archiving cannot start there, because the restore point after a backup is archived before the backup is published.
  */
 function hasExpired(run: Run, after: Run, archive: Archive, bases: readonly PitrBase[]): boolean {
   const at = (name: 'walStart' | 'walStop', segment: Segment) =>
@@ -307,7 +325,7 @@ function ambiguous(target: TargetMoment, branches: Branch[]): HoldfastError {
   )
 }
 
-/** The target in a message. */
+/** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
 export function describeTarget(target: TargetMoment): string {
   const { timeline, latest, ...rest } = target
   const what = latest

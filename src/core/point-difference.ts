@@ -1,9 +1,10 @@
-/** What changed between two recovery points of a source, from their manifests alone. Pure. */
+/** Compares two recovery points of a source, using only their manifests. */
 import type { Inventory, Manifest } from './records.ts'
 
+/** An artifact that was added, changed or removed. */
 export interface FileChange {
   name: string
-  /** Plain bytes; absent where it is not in that point. */
+  /** `before` and `after` are sizes in bytes, uncompressed if known. Each is absent if that recovery point lacks the artifact. */
   before?: number
   after?: number
 }
@@ -13,17 +14,18 @@ export interface FactChange {
   before?: string | number
   after?: string | number
 }
+/** The changes from one recovery point to another. */
 export interface PointDifference {
   source: string
   from: string
   to: string
   files: { added: FileChange[]; changed: FileChange[]; removed: FileChange[]; same: number }
-  /** In both, and stored so that nobody can tell whether they hold the same: dumps whose content did not pass through Holdfast. */
+  /** Artifacts in both recovery points that cannot be compared because a content digest is missing, as for piped dumps. */
   unknown: string[]
   facts: FactChange[]
 }
 
-/** Files by the digest of their content; everything that was counted or digested beside them by name. */
+/** Compares artifacts by content digest, and inventory entries, tables and sequences by name. */
 export function differenceOf(from: Manifest, to: Manifest): PointDifference {
   return { source: to.source, from: from.id, to: to.id, ...filesOf(from, to), facts: factChanges(factsOf(from), factsOf(to)) }
 }
@@ -46,7 +48,7 @@ function filesOf(from: Manifest, to: Manifest): Pick<PointDifference, 'files' | 
   return { files, unknown }
 }
 
-/** The inventory, and what a database held, as one list of things with their facts. */
+/** Merges the inventory and the database content of a manifest into one inventory. */
 function factsOf({ inventory = {}, content, schemaVersion }: Manifest): Inventory {
   const facts: Inventory = { ...inventory, ...(schemaVersion !== undefined && { application: { 'schema version': schemaVersion } }) }
   if (!content) return facts

@@ -1,7 +1,7 @@
-/** Which recovery point is meant where none is named. */
+/** Selects the default recovery point for a restore or an incremental backup, and decides which verification failures still count. */
 import type { PointSummary } from './records.ts'
 
-/** For sort(): of points of one moment, which no two of a source are, the greater id is the newer. */
+/** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
   return Date.parse(b.createdAt) - Date.parse(a.createdAt) || (a.id < b.id ? 1 : -1)
 }
@@ -9,19 +9,25 @@ export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<P
 /** Clocks of different machines may differ by this much before a time counts as wrong. */
 const CLOCK_TOLERANCE_MS = 3_600_000
 
-/** True if a clock that was ahead dated the recovery point. Its place in the order of backups is then unknown. `now` is in epoch milliseconds. */
+/**
+ * True if the recovery point is dated more than an hour after `now` (epoch milliseconds). A clock was wrong, so its real age is unknown.
+ */
 export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, now: number): boolean =>
   Date.parse(createdAt) > now + CLOCK_TOLERANCE_MS
 
-/** The newest; a copy that a restore took of what it replaced only where there is nothing else: it is what somebody wanted rid of. */
+/**
+ * Returns the newest recovery point. A safety backup is returned only if there is no other, because it contains the state that a restore
+ * replaced.
+ */
 export function newestOf(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = [...points].sort(newestFirst)
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
+/** A selected recovery point. */
 export interface Choice {
   id: string
-  /** What whoever restores it has to know. */
+  /** Warnings for the operator who restores it. */
   warnings: string[]
 }
 
@@ -44,6 +50,7 @@ export function soundestOf(points: readonly PointSummary[], now = Number.POSITIV
   return { id: chosen.id, warnings: [...wrongClock, ...passedOver, ...warningsOf(chosen, points)] }
 }
 
+/** Returns the warnings for restoring a recovery point: a failed verification, or that it is a safety backup. */
 export function warningsOf(point: PointSummary, points: readonly PointSummary[]): string[] {
   const why = objectionTo(point, points)
   return [
@@ -52,7 +59,9 @@ export function warningsOf(point: PointSummary, points: readonly PointSummary[])
   ]
 }
 
-/** Its own proof failed, or, where no restore of it was proved, that of one that it rests on. */
+/**
+ * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
+ */
 export function objectionTo({ proof, good, parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   if (proof?.ok === false) return `its verification (${proof.depth}) FAILED`
   if (good) return undefined
@@ -60,7 +69,10 @@ export function objectionTo({ proof, good, parents }: PointSummary, points: read
   return bad && `it needs ${bad.id}, whose verification FAILED`
 }
 
-/** Among these and what they need. Each is visited once: an incremental backup may name all before it, which doubles the paths. */
+/**
+ * Searches these recovery points and their dependencies. Each is visited once, because an incremental backup may list all its predecessors,
+ * which makes the number of paths exponential.
+ */
 function findFailed(ids: readonly string[], points: readonly PointSummary[]): PointSummary | undefined {
   if (ids.length === 0 || !points.some(({ proof }) => proof?.ok === false)) return undefined
   const byId = new Map(points.map((point) => [point.id, point]))
@@ -73,21 +85,21 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
   return undefined
 }
 
-/** What an incremental backup builds on: the newest recovery point, unless it may be damaged. */
+/** Returns the base for an incremental backup: the newest recovery point, or undefined if it may be damaged. */
 export function baseOfIncremental(points: readonly PointSummary[]): PointSummary | undefined {
   return unlessSuspect(points.toSorted(newestFirst)[0], points)
 }
 
 /**
- * What a dump shares objects with: the newest that needs no other. If dumps shared with the one before them, each would keep an
- * older one, and retention could delete none.
+ * Returns the recovery point that a dump may share objects with: the newest without dependencies, or undefined if it may be damaged.
+ * If each dump shared objects with its predecessor, they would form a chain, and retention could never prune any of them.
  */
 export function baseOfDump(points: readonly PointSummary[]): PointSummary | undefined {
   const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
   return unlessSuspect(standalone.sort(newestFirst)[0], points)
 }
 
-/** A verification that failed since the oldest of its objects was stored may have failed on that object. */
+/** Rejects the base if any recovery point since its oldest dependency failed verification, because a shared object may be the cause. */
 function unlessSuspect(base: PointSummary | undefined, points: readonly PointSummary[]): PointSummary | undefined {
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))

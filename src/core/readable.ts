@@ -6,7 +6,7 @@ const UNITS = [
   ['s', 1],
 ] as const
 
-/** `14 min`, `1 day 4 h`; one unit is enough from three of it on. */
+/** Formats seconds like `14 min` or `1 day 4 h`. The smaller unit is omitted if the larger one is 3 or more. */
 export function span(seconds: number): string {
   const whole = Math.max(0, Math.round(seconds))
   const at = UNITS.findIndex(([, size]) => whole >= size)
@@ -18,16 +18,17 @@ export function span(seconds: number): string {
   return smaller && rest > 0 ? `${said} ${rest} ${smaller[0]}` : said
 }
 
+/** Returns the count and the noun, with an `s` appended unless the count is 1. */
 export const plural = (count: number, what: string): string => `${count} ${what}${count === 1 ? '' : 's'}`
 
-/** `48.0 GB`, of a thousand MB each, as disks and bills have them. */
+/** Formats bytes for display like `48.0 GB`, in powers of 1000 as disk vendors and cloud bills do. */
 export const bytes = (count: number): string => {
   const units = ['B', 'kB', 'MB', 'GB', 'TB']
   const power = count < 1 ? 0 : Math.min(units.length - 1, Math.floor(Math.log10(count) / 3))
   return `${(count / 1000 ** power).toFixed(power === 0 ? 0 : 1)} ${units[power]}`
 }
 
-/** `22 Dec, 23:41`: in the time zone of the server, which the page names. */
+/** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41`, in the time zone of this process. */
 export function moment(at: string | number, precision: 'minutes' | 'seconds' = 'minutes'): string {
   const options = {
     day: 'numeric',
@@ -40,4 +41,5 @@ export function moment(at: string | number, precision: 'minutes' | 'seconds' = '
   return new Intl.DateTimeFormat('en-GB', options).format(new Date(at))
 }
 
+/** Returns the IANA name of this process's time zone. */
 export const timeZone = (): string => Intl.DateTimeFormat().resolvedOptions().timeZone

@@ -1,6 +1,7 @@
 /**
- * The records of a repository, as schemas: what is published beside each recovery point. FORMAT.md in src/catalog is
- * their specification for people. Unknown fields are kept, so that an older Holdfast reads a newer record.
+ * Schemas of the records in a repository: manifests, verifications, holds, key rotations and the audit log. FORMAT.md specifies them.
+ *
+ * Records keep unknown top-level fields when they are parsed, so that an older Holdfast can read a newer record.
  */
 import { z } from 'zod'
 import { POINT_KINDS } from './ids.ts'
@@ -10,50 +11,53 @@ const when = z.iso.datetime({ offset: true })
 const hex = z.string().regex(/^[0-9a-f]{64}$/)
 
 export const signatureSchema = z.object({ keyId: z.string(), algorithm: z.literal('ed25519'), value: z.string() })
+/** The Ed25519 signature of a record. `keyId` is a name in `signing.publicKeys`. */
 export type Signature = z.infer<typeof signatureSchema>
 
-/** Data of an entry of an archive of pg_dump. One without an id goes on with that of the object before it. */
+/** The data of one entry in a pg_dump archive. A block without `id` continues the entry from the previous object. */
 const blockSchema = z.object({ id: z.number().int().optional(), kind: z.number().int().optional(), bytes })
 export type Block = z.infer<typeof blockSchema>
 
+/** One stored object of a recovery point. */
 export const artifactSchema = z.looseObject({
   /** Full key of the object in the repository. */
   key: z.string(),
-  /** What it is to its driver: `database`, `globals`, `schema`, `directory-entry`, `passphrase`, … */
+  /** Its purpose for the driver, such as `database`, `globals`, `schema`, `directory-entry` or `passphrase`. */
   role: z.string(),
-  /** Name of the part inside the point, unique there. */
+  /** Its name, which is unique within the recovery point. */
   part: z.string(),
   required: z.boolean(),
   plainBytes: bytes.optional(),
   storedBytes: bytes,
-  /** BLAKE3 of what is stored, hex. */
+  /** BLAKE3 of the stored bytes, in hex. */
   blake3: hex,
-  /** BLAKE3 of the content, where it passes through Holdfast. */
+  /** BLAKE3 of the plain content. Only set if the content passed through the Holdfast process. */
   contentBlake3: hex.optional(),
-  /** What the store itself keeps for the whole object. */
+  /** The store's own checksum of the whole object. */
   storeChecksum: z.object({ algorithm: z.enum(['crc32']), value: z.string() }).optional(),
   compression: z.enum(['zstd', 'none']),
   encryption: z.enum(['age', 'none']),
-  /** Of an archive that is stored in several objects: what this one has of it, in its order. */
+  /** For a pg_dump archive that is split over several objects: the blocks in this object, in order. */
   blocks: z.array(blockSchema).optional(),
 })
+/** One stored object of a recovery point. */
 export type Artifact = z.infer<typeof artifactSchema>
 
-/** What a relation held at the consistency point. */
+/** Row counts and digests of a PostgreSQL database at the consistency point of the backup. */
 export const contentSchema = z.object({
-  /** How digests were made, where that is not by SQL: `copy-1` from the text that COPY writes. Only equal ones can be compared. */
+  /** The digest method, if it is not SQL: `copy-1` digests the output of COPY. Only digests of the same method are comparable. */
   measure: z.string().optional(),
-  /** `schema.table` to row count and order-independent digest. */
+  /** Row count and order-independent digest, by `schema.table`. */
   tables: z.record(
     z.string(),
     z.object({
       rows: z.number().int(),
       digest: z.string(),
-      /** Of a table that inherits, as a list in SQL: the order in which its rows were read. A restore may change it. */
+      /** For a table that inherits: the column order of the digest, as an SQL list. A restore may change the table's column order. */
       columns: z.string().optional(),
     }),
   ),
-  /** The value that the next nextval gives; `until` where it moved while a dump read it, outside of every snapshot. */
+  /** `value` is the next result of `nextval`. Sequences ignore snapshots, so `until` is set if the sequence advanced during the dump. */
   sequences: z.record(z.string(), z.object({ value: z.string(), increment: z.string(), until: z.string().optional() })),
   largeObjects: z.object({ count: z.number().int(), digest: z.string() }),
   /** SHA-256 of the normalised DDL. */
@@ -62,13 +66,13 @@ export const contentSchema = z.object({
 export type Content = z.infer<typeof contentSchema>
 
 /**
- * What is in a point, by name, as facts that a proof compares one by one: `{ "stream ORDERS": { messages: 10, digest: "…" } }`.
- * Small: what has millions of entries keeps its list as an artifact and a digest of it here.
+ * The contents of a recovery point as named values that a verification compares, like `{ "stream ORDERS": { messages: 10 } }`.
+ * It must stay small: store a long list as an artifact, and only its digest here.
  */
 export const inventorySchema = z.record(z.string(), z.record(z.string(), z.union([z.string(), z.number()])))
 export type Inventory = z.infer<typeof inventorySchema>
 
-/** A physical point lives in a pgBackRest repository; the manifest names where and what must be there. */
+/** Locates a physical backup in a pgBackRest repository, and names the WAL and backups that it depends on. */
 export const referenceSchema = z.looseObject({
   engine: z.enum(['pgbackrest']),
   stanza: z.string(),
@@ -77,9 +81,9 @@ export const referenceSchema = z.looseObject({
   type: z.enum(['full', 'incremental', 'differential']),
   walStart: z.string(),
   walStop: z.string(),
-  /** Labels that this one needs, oldest first. */
+  /** Labels of the backups that this one depends on, oldest first. */
   needs: z.array(z.string()),
-  /** BLAKE3 of the engine's own manifest of this set. */
+  /** BLAKE3 of pgBackRest's own manifest of this backup. */
   manifestDigest: hex,
 })
 export type Reference = z.infer<typeof referenceSchema>
@@ -118,6 +122,7 @@ export const omissionSchema = z.object({
 })
 export type Omission = z.infer<typeof omissionSchema>
 
+/** The record that describes a recovery point. A recovery point exists once its manifest is published. */
 export const manifestSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('manifest'),
@@ -131,7 +136,7 @@ export const manifestSchema = z.looseObject({
   schemaVersion: z.union([z.string(), z.number()]).optional(),
   tags: z.array(z.string()),
   holdfastVersion: z.string(),
-  /** Plain bytes where known, else what the engine says. */
+  /** Uncompressed size if it is known, otherwise the size that the engine reports. */
   sizeBytes: bytes,
   storedBytes: bytes,
   fileCount: z.number().int(),
@@ -159,20 +164,26 @@ export const manifestSchema = z.looseObject({
   warnings: z.array(z.string()),
   /** Absent for an imported backup, whose omissions are unknown. */
   omissions: z.array(omissionSchema).optional(),
-  /** Of a backup that was taken without Holdfast: where it was found, and what tells it from every other. */
+  /** Set for an imported backup: where it was found, and the `origin` that identifies it uniquely. */
   adopted: z.object({ from: z.string(), origin: z.string() }).optional(),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
 })
+/** The record that describes a recovery point: its artifacts, consistency point and dependencies (`parents`). */
 export type Manifest = z.infer<typeof manifestSchema>
 
+/**
+ * Verification depths, from cheapest to most thorough: list the objects, read them, restore them, and compare the restored data in full.
+ */
 export const PROOF_DEPTHS = ['list', 'read', 'restore', 'full'] as const
 export type ProofDepth = (typeof PROOF_DEPTHS)[number]
 
 export const assertionSchema = z.object({ name: z.string(), ok: z.boolean(), expected: z.string(), actual: z.string() })
+/** The result of one check in a verification. */
 export type Assertion = z.infer<typeof assertionSchema>
 
+/** The record of one verification of a recovery point. */
 export const proofSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('proof'),
@@ -184,21 +195,23 @@ export const proofSchema = z.looseObject({
   completedAt: when,
   seconds: z.number(),
   where: z.string(),
-  /** BLAKE3 of the manifest that was proved. */
+  /** BLAKE3 of the verified manifest. */
   manifestDigest: hex,
   assertions: z.array(assertionSchema),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
 })
+/** The record of one verification of a recovery point. */
 export type Proof = z.infer<typeof proofSchema>
 
+/** A record that protects a recovery point from deletion, or releases it. */
 export const holdSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('hold'),
   source: z.string(),
   id: z.string(),
-  /** False releases the holds before it. */
+  /** False releases all earlier holds. */
   held: z.boolean(),
   /** If set, the record accepts the shrink that held the recovery point with this id, and `held` is ignored. */
   acceptsShrink: z.string().optional(),
@@ -209,14 +222,14 @@ export const holdSchema = z.looseObject({
 })
 export type Hold = z.infer<typeof holdSchema>
 
-/** For whom the headers of a note are. */
+/** The record of a key rotation: new age headers for the artifacts of a recovery point. */
 export const keyNoteSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('keys'),
   source: z.string(),
   id: z.string(),
   at: when,
-  /** age recipients; each of them opens every artifact below the point's own `data/` by these headers. */
+  /** The age recipients that can decrypt, with these headers, every artifact in the recovery point's own `data/`. */
   recipients: z.array(z.string()).min(1),
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
   workflowId: z.string(),
@@ -225,15 +238,16 @@ export const keyNoteSchema = z.looseObject({
 })
 export type KeyNote = z.infer<typeof keyNoteSchema>
 
+/** An entry of the audit log. The entries of each writer are numbered and form a hash chain. */
 export const evidenceSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('evidence'),
   writer: z.string(),
   number: z.number().int().positive(),
-  /** BLAKE3 of the record before it, absent in the first. */
+  /** BLAKE3 of the previous record. Absent in the first record. */
   previous: hex.optional(),
   at: when,
-  /** Workflow type and the run that it records. */
+  /** The workflow type of the recorded run. */
   workflow: z.string(),
   workflowId: z.string(),
   runId: z.string(),
@@ -243,7 +257,7 @@ export const evidenceSchema = z.looseObject({
 })
 export type Evidence = z.infer<typeof evidenceSchema>
 
-/** What a listing shows of a point; kept in the index, always rebuildable. */
+/** The summary of a recovery point in listings. It is cached in the index and can always be rebuilt from the records. */
 export interface PointSummary {
   source: string
   id: string
@@ -257,7 +271,7 @@ export interface PointSummary {
   counts?: Record<string, number>
   /** From the manifest; it may have been accepted since. Use `findUnacceptedShrink`. */
   shrink?: Shrink
-  /** From the manifest, or the own `createdAt` if an acceptance is stored with this recovery point. */
+  /** From the manifest, or this recovery point's `createdAt` if an acceptance is stored with it. */
   shrinkAcceptedUpTo?: string
   tags: string[]
   description?: string
@@ -267,17 +281,20 @@ export interface PointSummary {
   omitted?: number
   /** Number of those items that could not be read, if any. */
   unavailable?: number
-  /** pgBackRest label, where there is one. */
+  /** The pgBackRest label, if any. */
   label?: string
-  /** On hold, by a person or by the shrink guard. */
+  /** True if a person or the shrink guard has put it on hold. */
   held: boolean
-  /** Classes that its own artifacts are in, where one is not the usual one. Never in the index: they change under it. */
+  /**
+   * The storage classes of its own artifacts, if any is not the standard class. Never cached in the index, because they can change
+   * independently.
+   */
   storageClasses?: string[]
-  /** The deepest proof that passed, and when; not `ok` while a failure stands, which a shallower pass does not clear. */
+  /** The deepest verification that passed. `ok` is false while a failure is uncleared; a shallower verification does not clear it. */
   proof?: { depth: ProofDepth; at: string; ok: boolean }
-  /** Proved: restore or full, no newer proof failed, and no older failure stands. */
+  /** True if it was verified at the depth `restore` or `full`, no later verification failed, and no earlier failure is uncleared. */
   good: boolean
-  /** Ids of the keys that signed its manifest, proofs and holds. */
+  /** IDs of the keys that signed its manifest, verifications and holds. */
   signers?: string[]
 }
 type PointKindName = (typeof POINT_KINDS)[number]

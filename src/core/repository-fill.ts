@@ -1,4 +1,4 @@
-/** How full a repository may get: a warning, and a cap beyond which no backup is begun. Nothing is ever deleted for room. Pure. */
+/** Size limits of a repository: a warning threshold, and a cap above which backups are refused. Nothing is deleted to free space. */
 import { bytesOf, sizeText } from './duration.ts'
 import { HoldfastError } from './errors.ts'
 import type { PointKind } from './ids.ts'
@@ -6,21 +6,23 @@ import { newestFirst } from './points.ts'
 import { standingFailures } from './proofs.ts'
 import type { PointSummary } from './records.ts'
 
-/** Sizes like `80GB`. */
+/** The `limit` setting of a repository, with sizes like `80GB`. */
 export interface RepositoryLimit {
   warn?: string | undefined
   cap?: string | undefined
 }
 
+/** The space that the recovery points of a repository use, and its limits. */
 export interface RepositoryFill {
   repository: string
   usedBytes: number
   warnBytes?: number
   capBytes?: number
-  /** `full`: no backup is begun any more. */
+  /** `full` means that the cap is reached and backups are refused. */
   state: 'ok' | 'warn' | 'full'
 }
 
+/** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
 export function fillOf(repository: string, { warn, cap }: RepositoryLimit, points: readonly PointSummary[]): RepositoryFill {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : bytesOf(size)))
@@ -29,17 +31,23 @@ export function fillOf(repository: string, { warn, cap }: RepositoryLimit, point
   return { repository, usedBytes, state, ...(warnBytes !== undefined && { warnBytes }), ...(capBytes !== undefined && { capBytes }) }
 }
 
-/** Copies of what a restore is about to replace, and the first backup after a failback: an incident does not wait for room. */
+/** Safety backups and the first backup after a failback ignore the cap, because recovery from an incident must not wait for space. */
 const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 
+/** A backup that is about to start. */
 export interface Wanted {
   source: string
   kind: PointKind
-  /** Bytes of the source as it stands: for a first backup, of which nothing says how small it becomes. */
+  /** The current size of the source. It is used only for the first backup, when the stored size cannot be estimated from earlier ones. */
   estimateBytes: number
 }
 
-/** What to warn of before a backup. Throws REPOSITORY_FULL where it would take the repository beyond its cap. */
+/**
+ * Checks the estimated size of a backup against the limits of its repository.
+ *
+ * @returns A warning if the backup would exceed the warning threshold.
+ * @throws REPOSITORY_FULL if it would exceed the cap, unless its kind is exempt.
+ */
 export function admit(fill: RepositoryFill, points: readonly PointSummary[], { source, kind, estimateBytes }: Wanted): string | undefined {
   const { repository, usedBytes, warnBytes, capBytes } = fill
   const likely =
@@ -63,7 +71,7 @@ export function admit(fill: RepositoryFill, points: readonly PointSummary[], { s
   return `${holds}, and about ${sizeText(beyond)} with this backup: more than ${sizeText(warnBytes)}${end}`
 }
 
-/** As the last of its kind was; where there is none, as the largest of the source: an incremental is no larger than a full one. */
+/** Returns the stored size of the last backup of this kind or, as an upper bound, of the source's largest backup. */
 function likelyBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
   const last = own.filter((point) => point.kind === kind).sort(newestFirst)[0]
   return last?.storedBytes ?? (own.length > 0 ? Math.max(...own.map(({ storedBytes }) => storedBytes)) : undefined)

@@ -1,27 +1,28 @@
-/** Which recovery points may go. Pure: the same answer for a dry run and for the run that deletes. */
+/** Decides which recovery points to keep and which to prune. It has no side effects, so a dry run and a real run get the same plan. */
 import { seconds } from './duration.ts'
 import type { PointKind } from './ids.ts'
 import { isFutureDated, newestFirst, objectionTo } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
-/** How many points of each rule, and how young. A rule that is absent asks for nothing. */
+/** Count and age rules for keeping recovery points. An absent rule keeps nothing. */
 export interface KeepRules {
   keepLast?: number | undefined
-  /** Everything younger than this, like `30d`. */
+  /** Keep all recovery points younger than this duration, such as `30d`. */
   keepWithin?: string | undefined
   daily?: number | undefined
   weekly?: number | undefined
   monthly?: number | undefined
   yearly?: number | undefined
-  /** Nobody asked for this `keepLast`. */
+  /** True if `keepLast` is a default and was not configured. */
   byDefault?: boolean | undefined
 }
 
+/** The effective retention rules of a source in one repository. */
 export interface RetentionRules extends KeepRules {
-  /** Points of these kinds are counted by themselves, under these rules alone. */
+  /** Rules for single kinds of recovery points. These kinds are counted separately, and the general rules do not apply to them. */
   kinds?: Partial<Record<PointKind, KeepRules>> | undefined
-  /** Every moment of this span before now can be recovered to, like `7d`: that needs the newest point that is older, or the oldest. */
+  /** The recovery window, such as `7d`. It keeps the newest recovery point from before the window, or the oldest if none is that old. */
   pitrWindow?: string | undefined
   /** If true, keeps the recovery point that the shrink guard needs to detect a gradual loss. */
   keepDeclineReference?: boolean | undefined
@@ -29,11 +30,11 @@ export interface RetentionRules extends KeepRules {
 
 export interface RetentionPlan {
   keep: { source: string; id: string; reasons: string[] }[]
-  /** Newest first: what another point needs goes after it, also when the deleting is cut short. */
+  /** Newest first, so that an interrupted run never deletes a dependency before the recovery points that need it. */
   delete: { source: string; id: string; reason: string }[]
 }
 
-/** How long the copy stays that a restore takes of what it overwrites. */
+/** Retention period of the safety backup that is taken before a restore in place. */
 export const SAFETY_COPY_DAYS = 7
 
 interface Done {
@@ -46,7 +47,7 @@ interface Done {
   moved?: { unlike?: unknown }
 }
 
-/** Something should have gone and could not, or nothing may go; or an object is not what it was stored as. */
+/** True if a retention run was blocked, could not delete expired data, or found an object that does not match its manifest. */
 export const fellShort = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: Done): boolean =>
   failed !== undefined ||
   archive?.unhealthy === true ||
@@ -63,8 +64,10 @@ interface Rule {
 }
 
 /**
- * Keeps what a rule asks for, the last good point of each source, what is held, and what any of these need. Each rule is
- * applied to all recovery points, and again to the verified ones alone. While a source is not `healthy`, nothing of it goes.
+ * Plans retention for each source in `points`.
+ *
+ * It keeps what the rules select, the newest recovery point, the newest verified one, those on hold, and all their dependencies. Each count
+ * rule is applied to all recovery points, and again to the verified ones alone. If `healthy` is false, it keeps everything.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -113,8 +116,8 @@ function keptOf(all: PointSummary[], rules: RetentionRules, now: Date): Kept {
 }
 
 /**
- * What replay to any moment of the window starts from: the newest point that is older than it. While there is none, the window
- * begins with the oldest point. One whose proof failed, or that rests on such a one, is a base only beside a sound one.
+ * Returns the base backups for the recovery window: the newest recovery point from before the window or, if there is none, the oldest.
+ * If that recovery point or a dependency failed verification, one without failures is kept as well.
  */
 function basesOf(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
   const isOlder = (point: PointSummary) => ageSeconds({ createdAt: point.completedAt }, now) >= seconds(window)
@@ -125,7 +128,7 @@ function basesOf(points: readonly PointSummary[], window: string, now: Date): Se
   return new Set([newest, base].filter((point) => point !== undefined))
 }
 
-/** Points of a kind with rules of its own by themselves, and all the others together: so no rule of a kind decides over another. */
+/** Makes one group for each kind with its own rules, and one group for all other kinds, so that each rule applies only to its group. */
 function groupsOf(
   points: PointSummary[],
   { kinds = {}, ...general }: RetentionRules,
@@ -161,7 +164,7 @@ function countedOf(points: PointSummary[]): PointSummary[][] {
   return [points, points.filter(({ good }) => good)]
 }
 
-/** The newest point of each of the newest `count` buckets. */
+/** Returns the newest recovery point in each of the newest `count` buckets. */
 function newestOfEach(points: PointSummary[], { count, bucketOf }: Rule): PointSummary[] {
   const newest = new Map<string, PointSummary>()
   for (const point of points) if (!newest.has(bucketOf(point))) newest.set(bucketOf(point), point)

@@ -1,4 +1,4 @@
-/** Recovery sets: the record of what was taken together, the order of its restore, and what holds between its points. Pure. */
+/** Recovery sets: the record of sources that were backed up together, their restore order, and checks between them. */
 import { z } from 'zod'
 import { HoldfastError } from './errors.ts'
 import { assertionSchema, type Assertion, type Manifest, signatureSchema } from './records.ts'
@@ -9,27 +9,29 @@ export const setMemberSchema = z.looseObject({
   source: z.string(),
   repository: z.string(),
   required: z.boolean(),
-  /** Members that are restored before it. */
+  /** The members that must be restored before this one. */
   after: z.array(z.string()),
-  /** Where the source stood at the barrier, in its own words: what was there then is in the point. */
+  /** The source's position at the barrier, in a driver-specific format. The recovery point contains all data up to it. */
   barrier: z.record(z.string(), z.string()),
-  /** Absent where its backup failed; then `problem` says why. */
+  /** The recovery point ID. Absent if the backup failed, in which case `problem` has the reason. */
   id: z.string().optional(),
   problem: z.string().optional(),
 })
+/** One source in a recovery set. */
 export type SetMember = z.infer<typeof setMemberSchema>
 
+/** The record of one backup of a set. */
 export const setRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('set'),
   set: z.string(),
   id: z.string(),
-  /** The moment of the barrier: every member's point has what it held then. */
+  /** The time of the barrier. Each member's recovery point contains the data that its source had at this time. */
   createdAt: when,
   completedAt: when,
-  /** Every required member has a point. */
+  /** True if every required member has a recovery point. */
   complete: z.boolean(),
-  /** In the order of a restore. */
+  /** In restore order. */
   members: z.array(setMemberSchema),
   checks: z.array(assertionSchema),
   workflowId: z.string(),
@@ -38,7 +40,7 @@ export const setRecordSchema = z.looseObject({
 })
 export type SetRecord = z.infer<typeof setRecordSchema>
 
-/** Stands for the fingerprint of a member whose points go over no live system: it is brought back beside, and nothing is replaced. */
+/** Placeholder for the fingerprint of a member that cannot be restored in place. Such a member is restored to a new instance. */
 export const BESIDE = 'beside'
 
 export interface Ordered {
@@ -46,7 +48,11 @@ export interface Ordered {
   after: readonly string[]
 }
 
-/** Members so that each comes after those that it names; of equals the one that was listed first. Throws CONFIG_INVALID for a circle. */
+/**
+ * Sorts members so that each follows those in its `after`. Otherwise the given order is kept.
+ *
+ * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
+ */
 export function inOrder<T extends Ordered>(members: readonly T[]): T[] {
   const open = [...members]
   const done: T[] = []
@@ -76,13 +82,13 @@ export interface SetCheck {
   right: Fact
 }
 
-/** What a manifest says of one of its tables or entries; undefined where it says nothing. */
+/** Returns a row count or an inventory value from a manifest, or undefined if it is not recorded. */
 export function factOf({ content, inventory }: Pick<Manifest, 'content' | 'inventory'>, { item, fact }: Fact): string | number | undefined {
   const table = content?.tables[item]
   return table && fact === 'rows' ? table.rows : inventory?.[item]?.[fact]
 }
 
-/** A check whose facts are not known does not hold: nobody has looked. */
+/** Evaluates a comparison between two members. `points` has their manifests by source name. The check fails if either value is unknown. */
 export function judgeCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): Assertion {
   const known = (fact: Fact) => {
     const manifest = points.get(fact.source)

@@ -1,7 +1,7 @@
-/** Words of commands that a person or a shell reads. */
+/** Quotes shell arguments, and builds the `holdfast` commands that messages suggest. */
 
-/** Within double quotes, where a shell would still run what a name holds. */
+/** Wraps text in double quotes, and escapes the characters that a shell would still interpret inside them. */
 export const quoted = (text: string): string => `"${text.replace(/[\\"$`]/g, '\\$&')}"`
 
-/** One word, whatever is in it; bare where it needs no quotes. */
+/** Returns the text as a single shell argument. It adds single quotes only if they are needed. */
 export const shellWord = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)

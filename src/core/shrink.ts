@@ -10,7 +10,7 @@ import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000
 const DAY_MS = 24 * HOUR_MS
-/** An older recovery point does not count as "that of a day ago". */
+/** A recovery point that is older than this is not used as the reference from one day earlier. */
 const MAX_REFERENCE_AGE_MS = 36 * HOUR_MS
 /** A recovery point with this fraction of the day's largest size is complete enough to be held instead of the largest. */
 const NEARLY_COMPLETE = 0.9
@@ -42,7 +42,7 @@ export function checkShrink(
   return { ...(shrink && { shrink }), ...(shrinkAcceptedUpTo !== undefined && { shrinkAcceptedUpTo }) }
 }
 
-/** Returns the shrink that nobody has accepted yet. `points` are the recovery points of one source, in any order. */
+/** Returns the oldest unaccepted shrink, if any. `points` are the recovery points of one source, in any order. */
 export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | undefined {
   const accepted = findLastAcceptance(points)
   return points
@@ -51,8 +51,8 @@ export function findUnacceptedShrink(points: readonly PointSummary[]): Shrink | 
 }
 
 /**
- * Returns the recovery point that an unaccepted shrink holds, among those of one source in one repository. A replica repository may
- * lack the one that the shrink names. Then its newest recovery point from before the shrink is held.
+ * Returns the recovery point that an unaccepted shrink holds. `points` belong to one source in one repository. If a replica repository
+ * lacks the recovery point that the shrink names, its newest recovery point from before the shrink is held.
  */
 export function findShrinkHold(points: readonly PointSummary[]): PointSummary | undefined {
   const shrink = findUnacceptedShrink(points)
@@ -150,7 +150,7 @@ function listLosses(point: MeasuredPoint, references: readonly PointSummary[]): 
     .sort((a, b) => b.fraction - a.fraction)
 }
 
-/** Selects the previous backup, that of a day ago, and all between them, newest first. Backups before `since` are ignored. */
+/** Selects the previous backup, the backup from one day earlier, and all between them, newest first. Backups before `since` are ignored. */
 function selectReferences(point: MeasuredPoint, points: readonly PointSummary[], since: string | undefined): PointSummary[] {
   const earlier = withoutSafetyBackups(points)
     .filter((one) => one.id !== point.id && one.driver === point.driver && !isFutureDated(one, Date.parse(point.createdAt)))

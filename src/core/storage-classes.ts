@@ -1,7 +1,11 @@
-/** Classes of storage of S3 that an object may be moved into, dearest to keep first. */
+/**
+ * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible targets, most
+ * expensive first.
+ */
 export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLACIER', 'DEEP_ARCHIVE'] as const
 export type StorageClass = (typeof STORAGE_CLASSES)[number]
 
-/** Classes whose objects have to be asked for, hours before they can be read. */
+/** Storage classes whose objects must be retrieved, which can take hours, before they can be read. */
 const ARCHIVES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE']
+/** True for GLACIER and DEEP_ARCHIVE, whose objects must be retrieved before they can be read. */
 export const isArchive = (storageClass: string | undefined): boolean => ARCHIVES.includes(storageClass)

@@ -5,24 +5,28 @@ import { newestFirst } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { isArchive, type StorageClass } from './storage-classes.ts'
 
+/** A rule that moves old recovery points to another storage class. */
 export interface Transition {
-  /** Of a point that is at least so old, like `90d`. */
+  /** The minimum age, such as `90d`. */
   after: string
   storageClass: StorageClass
-  /** Points of these kinds only. */
+  /** Limits the rule to these kinds of recovery points. */
   kinds?: readonly PointKind[] | undefined
 }
 
+/** The storage class transitions to perform now, and the postponed transitions. */
 export interface TransitionPlan {
-  /** Newest first: what others need follows those. */
+  /** Newest first, so that a dependency is moved after the recovery points that need it. */
   move: { id: string; storageClass: StorageClass }[]
-  /** Old enough, and left where it can be read at once. */
+  /** Recovery points that are old enough to be archived, but must remain readable. */
   stay: { id: string; why: string }[]
 }
 
 /**
- * Into an archive goes nothing that a backup, a proof or a restore of something newer may want to read at once: the newest
- * point of each kind, the last good one, and what points need that stay. `points` are those of one source that are kept.
+ * Plans storage class transitions for the retained recovery points of one source.
+ *
+ * It never archives the newest recovery point of a kind, the newest verified one, or a dependency of an unarchived one, because a backup,
+ * verification or restore may need them at once. If `healthy` is false, it archives nothing.
  */
 export function planTransitions(
   points: readonly PointSummary[],
@@ -45,7 +49,7 @@ export function planTransitions(
   return plan
 }
 
-/** The class of the latest of the rules that the point is old enough for. */
+/** Returns the storage class of the matching rule with the greatest age. */
 function targetOf({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
   const age = (now.getTime() - Date.parse(createdAt)) / 1000
   return [...transitions]
@@ -54,7 +58,7 @@ function targetOf({ kind, createdAt }: PointSummary, transitions: readonly Trans
     .at(-1)?.storageClass
 }
 
-/** Some of it is in another class, also where an earlier run was cut short. What is in an archive stays in it. */
+/** True if some artifacts still need to be moved, for example after an interrupted run. Archived artifacts are never moved. */
 const isDue = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
   storageClasses.some((one) => one !== to && !isArchive(one))
 
@@ -67,7 +71,7 @@ function wantedSoon(point: PointSummary, sorted: readonly PointSummary[], archiv
   return needing && `${needing.id} needs it`
 }
 
-/** The archive that has to be asked before the point can be read, for itself or for what it needs of others. */
+/** Returns the archive storage class that the recovery point or a direct dependency is in, or undefined if no retrieval is needed. */
 export function archiveOf({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   const needed = points.filter(({ id }) => parents.includes(id)).flatMap((one) => one.storageClasses ?? [])
   return [...storageClasses, ...needed].find(isArchive)

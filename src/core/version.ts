@@ -1,2 +1,2 @@
-/** The version that writes a record; package.json says the same (a test compares). */
+/** The Holdfast version, which is written into manifests. A test checks that it matches package.json. */
 export const VERSION = '0.1.0'

@@ -1,28 +1,36 @@
-/** Which WAL an archive may lose: what no moment of the recoverable window and no backup needs. Pure. */
+/** Decides which WAL can be pruned from a pgBackRest archive without affecting the recovery window or any backup. */
 import { basesIn, onWay, type PitrBase } from './planning.ts'
 import { type Archive, branchesOf, parseLsn, parseSegmentName, type Run, runsOf, wayOf } from './wal.ts'
 
-/** A backup that the engine has, whether or not a recovery point references it. */
+/** A backup in the pgBackRest repository, whether or not a recovery point references it. */
 export interface ArchivedBackup extends PitrBase {
   type: 'full' | 'incremental' | 'differential'
-  /** Labels that it needs, oldest first. */
+  /** Labels of the backups that it depends on, oldest first. */
   needs: string[]
-  /** A point that replay may begin with. */
+  /** True if it is a recovery point that replay may start from. */
   base: boolean
 }
 
 export type WalExpiry =
   | {
-      /** All WAL from the start of so many of the newest full backups stays; of older ones, what makes them consistent. */
+      /**
+       * All WAL from the start of this many of the newest full backups is kept. Older backups keep only the WAL that makes them consistent.
+       */
       keepFulls: number
-      /** Names of what goes by that, oldest first. */
+      /** Names of the segments that this prunes, oldest first. */
       segments: string[]
-      /** Backups that are left with nothing but that. */
+      /** Labels of the backups that keep only the WAL that makes them consistent. */
       alone: string[]
     }
   | { left: string; unhealthy?: true }
 
-/** `backups` oldest first; `begins` is the first moment, in milliseconds, that has to stay recoverable. */
+/**
+ * Plans the pruning of a WAL archive.
+ *
+ * @param backups - Oldest first.
+ * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
+ * @returns The plan, or in `left` the reason why nothing can be pruned.
+ */
 export function planWalExpiry(archive: Archive, backups: readonly ArchivedBackup[], begins: number): WalExpiry {
   if (new Set(backups.map(({ systemId }) => systemId)).size > 1) return { left: 'the backups belong to more than one database system' }
   const live = branchesOf(archive).filter((timeline) => reaches(timeline, archive, begins))
@@ -50,8 +58,10 @@ export function planWalExpiry(archive: Archive, backups: readonly ArchivedBackup
 }
 
 /**
- * Labels of the backups that replay to the moments of the window begins with, and of those that they need: one for each timeline
- * on which there are such moments, and one after each hole in its WAL.
+ * Returns the labels of the base backups that the recovery window needs, with their dependencies. Each contiguous range of WAL that extends
+ * into the window needs one base, on each timeline.
+ *
+ * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
  */
 export function basesOfWindow(archive: Archive, backups: readonly ArchivedBackup[], begins: number): string[] {
   const points = backups.filter(({ base }) => base)
@@ -74,17 +84,17 @@ interface Need {
 
 const numberOf = (wal: string, { segmentBytes }: Archive) => parseSegmentName(wal, segmentBytes)?.number ?? 0
 
-/** Whether a moment of the window is on this branch: one that ended before has none. */
+/** True if the WAL of the timeline extends into the recovery window. */
 function reaches(timeline: number, archive: Archive, begins: number): boolean {
   const last = runsOf(timeline, archive).at(-1)
   return last !== undefined && reachesInto(last, begins)
 }
 
-// Times of an archive and of backups are whole seconds.
+// Archive and backup times are truncated to whole seconds.
 const reachesInto = ({ lastStoredAt }: Run, begins: number) => Date.parse(lastStoredAt) + 1000 > begins
 const endedBefore = ({ stoppedAt }: PitrBase, begins: number) => Date.parse(stoppedAt) + 1000 <= begins
 
-/** The newest point that surely ended before the window, on the way to the timeline. */
+/** Returns the newest base backup in the timeline's history that certainly ended before the window. */
 function baseBefore(begins: number, timeline: number, archive: Archive, backups: readonly ArchivedBackup[]): ArchivedBackup | undefined {
   return backups
     .filter((backup) => backup.base && onWay(backup, timeline, archive) && endedBefore(backup, begins))
@@ -92,7 +102,7 @@ function baseBefore(begins: number, timeline: number, archive: Archive, backups:
     .at(-1)
 }
 
-/** By the engine's own rule: names are compared as they are, the timeline first. */
+/** Lists the segments that pgBackRest would expire. It compares segment names as strings, so the timeline takes precedence. */
 function expiredBy(backups: readonly ArchivedBackup[], root: number, archive: Archive): string[] {
   const from = backups[root]?.walStart ?? ''
   const alone = backups.slice(0, root)

@@ -1,21 +1,27 @@
-/** Arithmetic of PostgreSQL's WAL: positions, segment names, timelines and their forks. Pure; numbers only. */
+/** Calculations on PostgreSQL WAL: LSNs, segment names, timelines and their forks. */
 import { HoldfastError } from './errors.ts'
 
+/** PostgreSQL's default WAL segment size, 16 MiB. */
 export const DEFAULT_SEGMENT_BYTES = 16 * 1024 * 1024
 const XLOG_ID_BYTES = 0x1_0000_0000
 
-/** `16/B374D848` as a number of bytes. Throws INPUT_INVALID. */
+/**
+ * Converts an LSN such as `16/B374D848` to a byte position.
+ *
+ * @throws INPUT_INVALID if the text is not an LSN.
+ */
 export function parseLsn(text: string): bigint {
   const found = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(text)
   if (!found) throw new HoldfastError('INPUT_INVALID', `"${text}" is not a WAL position`, { object: text, next: 'write it as 16/B374D848' })
   return (BigInt(`0x${found[1]}`) << 32n) | BigInt(`0x${found[2]}`)
 }
 
+/** Formats a byte position as an LSN, such as `16/B374D848`. */
 export function formatLsn(lsn: bigint): string {
   return `${(lsn >> 32n).toString(16).toUpperCase()}/${(lsn & 0xffff_ffffn).toString(16).toUpperCase()}`
 }
 
-/** One segment: its place in its timeline. The number grows by one from segment to segment, over all bounds of names. */
+/** Identifies a WAL segment. Consecutive segments have consecutive numbers, even where the low part of the file name wraps around. */
 export interface Segment {
   timeline: number
   number: number
@@ -23,13 +29,13 @@ export interface Segment {
 
 const hex8 = (value: number) => value.toString(16).toUpperCase().padStart(8, '0')
 
-/** The file name that PostgreSQL gives the segment. */
+/** Returns the 24-digit file name of a segment. */
 export function segmentName({ timeline, number }: Segment, segmentBytes = DEFAULT_SEGMENT_BYTES): string {
   const perId = XLOG_ID_BYTES / segmentBytes
   return hex8(timeline) + hex8(Math.floor(number / perId)) + hex8(number % perId)
 }
 
-/** The segment of a file name, or undefined where it is none: history, backup and partial files. */
+/** Parses a segment file name. Returns undefined for other files, such as `.history`, `.backup` and `.partial` files. */
 export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): Segment | undefined {
   if (!/^[0-9A-F]{24}$/.test(name)) return undefined
   const [timeline, id, rest] = [0, 8, 16].map((at) => Number.parseInt(name.slice(at, at + 8), 16)) as [number, number, number]
@@ -37,12 +43,16 @@ export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BY
   return rest < perId ? { timeline, number: id * perId + rest } : undefined
 }
 
-/** Of a segment of any size. */
+/** Returns the timeline in a segment name, regardless of the segment size. */
 export const timelineOf = (wal: string): number => Number.parseInt(wal.slice(0, 8), 16)
 
 const SIZES = Array.from({ length: 11 }, (_, power) => 2 ** (20 + power))
 
-/** The size that segments have, where these names of positions allow only one; from 1 MiB to 1 GiB initdb takes any power of two. */
+/**
+ * Infers the segment size from LSNs and the names of the segments that contain them. initdb allows any power of two from 1 MiB to 1 GiB.
+ *
+ * @returns The size in bytes, or undefined unless exactly one size fits.
+ */
 export function segmentBytesFrom(known: readonly { wal: string; lsn: string }[]): number | undefined {
   const names = ({ wal, lsn }: { wal: string; lsn: string }, size: number) =>
     segmentName({ timeline: timelineOf(wal), number: segmentOf(parseLsn(lsn), size) }, size)
@@ -50,28 +60,28 @@ export function segmentBytesFrom(known: readonly { wal: string; lsn: string }[])
   return others.length === 0 ? only : undefined
 }
 
-/** The number of the segment that holds the byte at this position. */
+/** Returns the number of the segment that contains the byte at this LSN. */
 export function segmentOf(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
   return Number(lsn / BigInt(segmentBytes))
 }
 
-/** The number of the segment that holds the last byte before this position: where a record that ends here stands. */
+/** Returns the number of the segment that contains the last byte before this LSN. Use it for the end LSN of a record. */
 export function segmentBefore(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
   return lsn === 0n ? 0 : segmentOf(lsn - 1n, segmentBytes)
 }
 
-/** The first position after the segment. */
+/** Returns the first LSN after the segment. */
 export function segmentEnd(number: number, segmentBytes = DEFAULT_SEGMENT_BYTES): bigint {
   return BigInt(number + 1) * BigInt(segmentBytes)
 }
 
-/** Where a timeline left its parent: an ancestor and the position up to which it holds. */
+/** An ancestor timeline, and the LSN at which its child forked from it. */
 export interface Fork {
   timeline: number
   lsn: string
 }
 
-/** The lines of a history file, oldest ancestor first. */
+/** Parses a timeline history file. The oldest ancestor comes first. */
 export function parseHistory(text: string): Fork[] {
   return text.split('\n').flatMap((line) => {
     const found = /^\s*(\d+)\s+([0-9A-Fa-f]+\/[0-9A-Fa-f]+)/.exec(line)
@@ -79,23 +89,26 @@ export function parseHistory(text: string): Fork[] {
   })
 }
 
-/** What an archive holds. Plain data. */
+/** A JSON-serializable listing of a WAL archive. */
 export interface Archive {
   segmentBytes: number
-  /** Whole segments only, in any order. */
+  /** Complete segments only, in any order. */
   segments: { wal: string; storedAt: string; bytes?: number }[]
-  /** Timeline to its ancestors. Timeline 1 has none. */
+  /** The ancestors of each timeline. Timeline 1 has none. */
   histories: Record<number, Fork[]>
 }
 
-/** A stretch of a timeline's way: which timeline covers which segments. `to` is the last one, Infinity on the timeline itself. */
+/** The segment numbers that one timeline contributes to a history, inclusive. `to` is Infinity for the last timeline. */
 export interface Stretch {
   timeline: number
   from: number
   to: number
 }
 
-/** The way from the first timeline to this one: at a fork the child holds the segment of the fork, with its parent's bytes before it. */
+/**
+ * Returns the timelines that replay follows to reach this one, oldest first. The segment that contains a fork belongs to the child
+ * timeline, which has a copy of the parent's bytes before the fork.
+ */
 export function wayOf(timeline: number, archive: Pick<Archive, 'histories' | 'segmentBytes'>): Stretch[] {
   let from = 0
   const way: Stretch[] = []
@@ -107,14 +120,14 @@ export function wayOf(timeline: number, archive: Pick<Archive, 'histories' | 'se
   return [...way, { timeline, from, to: Number.POSITIVE_INFINITY }]
 }
 
-/** Segments without a hole between them, on the way to one timeline. */
+/** A range of segments without a gap, in the history of one timeline. */
 export interface Run {
   first: Segment
   last: Segment
   lastStoredAt: string
 }
 
-/** The unbroken runs on the way to the timeline, oldest first: between two of them segments are missing. */
+/** Returns the contiguous ranges of archived segments in the timeline's history, oldest first. */
 export function runsOf(timeline: number, archive: Archive): Run[] {
   const way = wayOf(timeline, archive)
   const held = new Map<number, { segment: Segment; storedAt: string }>()
@@ -133,13 +146,16 @@ export function runsOf(timeline: number, archive: Archive): Run[] {
   return runs
 }
 
-/** The last of the timeline that was stored; undefined where there is none. */
+/** Returns the name of the timeline's highest archived segment, or undefined if it has none. */
 export function newestSegment({ segments }: Pick<Archive, 'segments'>, timeline: number): string | undefined {
   const names = segments.map(({ wal }) => wal).filter((wal) => timelineOf(wal) === timeline)
   return names.sort().at(-1)
 }
 
-/** The timelines that end somewhere of their own: one whose every segment is on the way to a child is part of the child. */
+/**
+ * Returns the timelines that have WAL of their own, in ascending order. A timeline is omitted if a descendant's history includes its last
+ * segment.
+ */
 export function branchesOf(archive: Archive): number[] {
   const lastOf = new Map<number, number>()
   for (const { wal } of archive.segments) {
@@ -152,19 +168,19 @@ export function branchesOf(archive: Archive): number[] {
   return timelines.filter((parent) => !timelines.some((child) => covers(child, parent)))
 }
 
-/** The position where the histories of two timelines part; undefined where they share nothing. */
+/** Returns the LSN at which the histories of two timelines diverge, or undefined if they have no common ancestor. */
 export function divergence(a: number, b: number, histories: Archive['histories']): bigint | undefined {
   const wayTo = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
   const [left, right] = [wayTo(a), wayTo(b)]
   let index = 0
   while (left[index + 1] && left[index + 1]?.timeline === right[index + 1]?.timeline) index += 1
   if (left[index]?.timeline !== right[index]?.timeline) return undefined
-  // Both were on this timeline; the one that left it first is where they part.
+  // Both histories include this timeline. They diverge at the earlier of their forks from it.
   const ends = [left[index]?.lsn, right[index]?.lsn].filter((lsn) => lsn !== undefined).map(parseLsn)
   return ends.sort((one, other) => (one < other ? -1 : 1))[0]
 }
 
-/** The timeline that holds a position on the way to another. */
+/** Returns the timeline that contains the LSN in the history of `timeline`. */
 export function timelineAt(lsn: string, timeline: number, histories: Archive['histories']): number {
   return (histories[timeline] ?? []).find((fork) => parseLsn(lsn) <= parseLsn(fork.lsn))?.timeline ?? timeline
 }

@@ -1,26 +1,26 @@
-/** When something may run: spans of the week that are open, dates that are closed. Pure. */
+/** Weekly time windows and closed dates, for backup windows and bandwidth limits. */
 import { HoldfastError } from './errors.ts'
 import { DAYS, daysFrom, findDay } from './calendar.ts'
 
-/** Minutes of a day, from midnight; `to` may lie on the next day, and is then less than `from`. */
+/** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
 export interface Span {
-  /** 0 is Sunday: the days on which it begins. */
+  /** The days on which the window starts; 0 is Sunday. */
   days: ReadonlySet<number>
   from: number
   to: number
 }
 
 export interface Windows {
-  /** Open always where there is none. */
+  /** If the list is empty, every time of day is open. */
   open: readonly Span[]
-  /** First and last day, as `2026-12-24`. */
+  /** Inclusive date ranges, with dates like `2026-12-24`. */
   closed: readonly { first: string; last: string }[]
   timezone: string
 }
 
 export interface WindowState {
   open: boolean
-  /** When that ends; absent where it does not within eight days. */
+  /** When the state changes next. Absent if it does not change within eight days. */
   until?: Date
 }
 
@@ -28,7 +28,11 @@ const DAY_MINUTES = 24 * 60
 const LOOK_AHEAD_MINUTES = 8 * DAY_MINUTES
 const EXAMPLES = '"daily 22:00-06:00", "Mon-Fri 20:00-24:00" or "Sat,Sun 00:00-24:00"'
 
-/** `Mon-Fri 22:00-06:00`. Throws CONFIG_INVALID saying what one looks like. */
+/**
+ * Parses a weekly window such as `Mon-Fri 22:00-06:00`.
+ *
+ * @throws CONFIG_INVALID with examples if the text is not a valid window.
+ */
 export function parseSpan(text: string): Span {
   const found = /^(\S+)\s+(\d\d):(\d\d)-(\d\d):(\d\d)$/.exec(text.trim())
   if (!found) throw wrong(text, 'it needs days and two times')
@@ -58,7 +62,11 @@ function dayOf(name: string, text: string): number {
   return at
 }
 
-/** `2026-12-24` or `2026-12-24 to 2026-12-26`. */
+/**
+ * Parses `2026-12-24` or `2026-12-24 to 2026-12-26` into an inclusive range.
+ *
+ * @throws CONFIG_INVALID if the text is not a valid date or range.
+ */
 export function parseDates(text: string): { first: string; last: string } {
   const found = /^(\d{4}-\d\d-\d\d)(?: to (\d{4}-\d\d-\d\d))?$/.exec(text.trim())
   const [first = '', last = first] = found?.slice(1) ?? []
@@ -70,11 +78,11 @@ export function parseDates(text: string): { first: string; last: string } {
 
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
 
-/** How it stands at a moment, and until when. */
+/** Returns whether the windows are open at a time, and when that changes. */
 export function stateAt(windows: Windows, at: Date): WindowState {
   const clock = clockOf(windows.timezone)
   const open = isOpen(windows, clock(at))
-  // From minute to minute: clocks are set forward and back.
+  // Step minute by minute, because daylight saving changes make local time discontinuous.
   const minute = new Date(Math.floor(at.getTime() / 60_000) * 60_000)
   for (let step = 1; step <= LOOK_AHEAD_MINUTES; step += 1) {
     const later = new Date(minute.getTime() + step * 60_000)
@@ -94,12 +102,13 @@ export function isOpen({ open, closed }: Pick<Windows, 'open' | 'closed'>, { dat
   return open.length === 0 || open.some((span) => covers(span, day, minute))
 }
 
+/** True if the window includes this local day (0 is Sunday) and minute after midnight. */
 export function covers({ days, from, to }: Span, day: number, minute: number): boolean {
   if (from < to) return days.has(day) && from <= minute && minute < to
   return (days.has(day) && minute >= from) || (days.has((day + 6) % 7) && minute < to)
 }
 
-/** What a clock on the wall there shows. */
+/** Returns a function that converts a time to the local date, day of the week and minute of the day in a time zone. */
 export function clockOf(timezone: string): (at: Date) => Clock {
   const format = new Intl.DateTimeFormat('en-CA', {
     timeZone: timezone,

@@ -3,5 +3,6 @@ import type { Difference } from './driver.ts'
 
 const SIGNS = { added: '+', changed: '~', removed: '-' } as const
 
+/** Formats the changes that a restore in place would make, one line each, prefixed with `+`, `~` or `-`. */
 export const changeLines = ({ changes }: Difference): string[] =>
   changes.map(({ change, name, why }) => `${SIGNS[change]} ${name}${why === undefined ? '' : `  (${why})`}`)

@@ -1,6 +1,7 @@
 /**
- * What knows one kind of source. A driver never mentions Temporal, a repository's layout or a config file's location:
- * it is given what it needs, and gives back what happened. test/conformance/driver.ts holds each to these promises.
+ * The interface that every source driver implements. test/conformance/driver.ts tests each driver against it.
+ *
+ * A driver does not depend on Temporal, the repository layout or the location of the configuration file.
  */
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
@@ -12,22 +13,25 @@ import type { Command } from '../process/command.ts'
 import type { Held } from '../wal/contents.ts'
 import type { FetchingArchive } from '../wal/fetch.ts'
 
+/** A progress report for the operator. */
 export interface Progress {
   phase: string
   bytes?: number
   parts?: number
   totalBytes?: number
-  /** The runs that this one waits for. */
+  /** The runs that this run is waiting for. */
   behind?: string[]
 }
 
+/** Cancellation and progress reporting for one driver operation. */
 export interface DriverContext {
-  /** Aborted when the run is cancelled or stalled, or the worker stops: everything started is stopped before the promise rejects. */
+  /** Aborted if the run is cancelled or stalls, or the worker stops. The driver must stop everything it started before it rejects. */
   signal: AbortSignal
   /** Shown to the operator. A new phase or a changed amount also resets the progress watchdog; see src/process/watchdog.ts. */
   onProgress(progress: Progress): void
 }
 
+/** The result of one health check. `next` tells the operator how to fix a failure. */
 export interface Finding {
   name: string
   ok: boolean
@@ -35,10 +39,10 @@ export interface Finding {
   next?: string
 }
 
-/** What a source looks like before it is captured; `ok: false` findings of `required: true` refuse the backup. */
+/** The state of a source before a backup. A failed check with `required: true` refuses the backup. */
 export interface Preflight {
   versions: Record<string, string>
-  /** Bytes of the source as it stands, for progress and plausibility. */
+  /** The current size of the source, for progress and size checks. */
   estimateBytes: number
   findings: PreflightFinding[]
 }
@@ -47,47 +51,52 @@ export interface PreflightFinding extends Finding {
   required: boolean
   /**
    * How a backup reports the check if it fails and is not required. By default it is a warning, which degrades the run.
-   * `note` is for advice on the setup: it is printed, and does not degrade. `byCapture` means that the capture reports the same.
+   * `note` is advice on the setup, which does not degrade the run. `byCapture` means that `capture` reports the same problem.
    */
   report?: 'note' | 'byCapture'
 }
 
+/** The parameters of one backup attempt. */
 export interface CaptureRequest {
   id: string
   kind: PointKind
-  /** 1 for the first try: later ones write to other keys, so that a frozen first try that thaws spoils nothing. */
+  /** Starts at 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite the objects of a later one. */
   attempt: number
   /**
-   * Labels of the engine's backups that recovery points reference. An incremental builds on no other: what no point
-   * references is kept by nobody. On whichever is there where this is not given.
+   * Labels of the engine backups that recovery points reference. An incremental backup must build on one of them, because retention does
+   * not protect others. If absent, any backup may be the base.
    */
   known?: readonly string[]
-  /** The point whose objects this one may share; absent where the driver does not, for the first, and where others may read it. */
+  /**
+   * The recovery point whose objects may be reused. Absent if the driver does not share objects, or if there is no suitable base, for
+   * example because it has other recipients.
+   */
   base?: Manifest
   /** Reads the artifacts of `base`; fails with KEY_MISSING on a worker without an identity. */
   baseSource?: ArtifactSource
-  /** What `snapshot` gave, for a driver that has it. */
+  /** The result of `snapshot`, if the driver implements it. */
   snapshot?: Snapshot
-  /** What an earlier try of this run gave to `keep` last, with what reads it; absent where none did. */
+  /** The last checkpoint that an earlier attempt of this run passed to `keep`, with a reader for it. */
   kept?: { checkpoint: Artifact; source: ArtifactSource }
-  /** For the next try, should this one not end: a small artifact that says what is stored whole by now. Objects of it may become part of the point. */
+  /** Saves a checkpoint for the next attempt: a small artifact that lists the objects stored so far, which that attempt may reuse. */
   keep?(checkpoint: Artifact): void
 }
 
-/** What an engine has left to be uploaded: where it is, in the driver's own words. Plain data without secrets. */
+/** Locates a snapshot that is ready for upload, in a driver-specific format. It is JSON-serializable and has no secrets. */
 export type Snapshot = Readonly<Record<string, string | number | boolean>>
 
-/** Where a driver puts the bytes of one part: compressed, encrypted, digested and stored by the pipeline. */
+/** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
-  /** Resolves once the object is stored whole, which is only after every stage exited 0; `onSaid` is told what they said nevertheless. */
+  /** Stores the output of a chain of programs, but only if all exit with 0. `onSaid` receives their stderr even on success. */
   store(part: { part: string; role: string; required: boolean; stages: Command[]; onSaid?(text: string): void }): Promise<Artifact>
-  /** A file that the worker may read. zstd reads it itself, and its content is not digested. */
+  /** Stores a local file. zstd reads the file directly, so the artifact has no content digest. */
   storeFile(part: { part: string; role: string; required: boolean; file: string }): Promise<Artifact>
-  /** A stream that this process reads, like a file or an answer; its content is digested as well. An error of it stores nothing. */
+  /** Stores a stream and records its content digest. If the stream fails, nothing is stored. */
   storeStream(part: { part: string; role: string; required: boolean; stream: Readable }): Promise<Artifact>
   storeBytes(part: { part: string; role: string; required: boolean; bytes: Buffer }): Promise<Artifact>
 }
 
+/** The result of a backup, from which the manifest is built. */
 export interface Captured {
   artifacts: Artifact[]
   reference?: Reference
@@ -101,7 +110,7 @@ export interface Captured {
   counts?: Record<string, number>
   /** Size of the whole source, also for an incremental or deduplicated backup. */
   sizeBytes: number
-  /** Where it is not the sum of the artifacts: what an engine of its own stored. */
+  /** Set if it differs from the sum of the artifacts, because the engine stored the data itself. */
   storedBytes?: number
   fileCount: number
   warnings: string[]
@@ -109,111 +118,117 @@ export interface Captured {
   omissions?: Omission[]
 }
 
-/** Gives the plain bytes of an artifact: downloaded, BLAKE3 compared, decrypted, decompressed; fails at the end if any does not fit. */
+/** Downloads, decrypts and decompresses artifacts. A read fails at its end if the BLAKE3 does not match. */
 export interface ArtifactSource {
-  /** Feeds the plain bytes to the command's standard input; resolves after everything exited 0 and the digest fits. */
+  /** Pipes the content to the command's stdin. Resolves after all programs have exited with 0 and the digest has matched. */
   feed(artifact: Artifact, into: Command): Promise<void>
-  /** Writes them to a new file. */
+  /** Writes the content to a new file. */
   toFile(artifact: Artifact, path: string): Promise<void>
   read(artifact: Artifact): Promise<Readable>
 }
 
-/** A running, quarantined instance that a restore filled, or the place to fill. Plain data: it travels between activities. */
+/** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
 export interface Target {
   kind: 'scratch' | 'beside' | 'live'
-  /** Folder that holds everything of it. */
+  /** The directory that contains all its files. */
   dir: string
-  /** Without secrets: libpq key=value words, a URL, a path. Scratch instances listen on a socket in `dir`, else on loopback. */
+  /** A libpq connection string, URL or path, without secrets. Scratch instances listen on a socket in `dir`, or on loopback. */
   connection: string
-  /** What was filled, by its name: a database, a collection, a folder. */
+  /** The name of the restored database, collection or directory. */
   database: string
-  /** A command that looks at it, where it is not `psql` with the connection. */
+  /** The command that inspects the instance, if it is not `psql` with `connection`. */
   connect?: string
 }
 
-/** What is wanted of a point, beyond all of it in the usual way. A driver refuses with INPUT_INVALID what it does not know. */
+/** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
 export interface RestoreChoice {
-  /** Only these, by names that `show` lists: files, graphs, collections, schemas. */
+  /** Restore only these files, graphs, collections or schemas, by the names that `holdfast show` lists. */
   parts?: readonly string[]
-  /** Of PostgreSQL, to a new instance: the driver may leave out the rows of all others. */
+  /** PostgreSQL, to a new instance only: the driver may omit the rows of all other tables. */
   tables?: readonly string[]
-  /** Somewhere else than where the source is configured to be: a folder, another name. */
+  /** A destination other than the configured location of the source, such as a directory or another name. */
   into?: string
-  /** What becomes of what is there already. */
+  /** How to treat existing data in the destination. */
   mode?: 'empty' | 'replace' | 'upsert'
-  /** A time with its offset: what came after the point is replayed up to it and no further. `latest`: all of it. */
+  /** Replay the log up to this time, which includes a UTC offset, or to its end with `latest`. */
   to?: string
-  /** The number of the last event that is wanted. */
+  /** The sequence number of the last event to restore. */
   toSequence?: number
 }
 
-/** Where a restore over a live target may put what it needs meanwhile, and where it reads from. */
+/** The artifacts, scratch directory and options for the commit step of a restore in place. */
 export interface Filling {
   context: DriverContext
   source: ArtifactSource
   dir: string
   choice: RestoreChoice
-  /** Throws CANCELLED where this try was given up: asked right before what must not happen twice. */
+  /** Throws CANCELLED if this attempt is stale. Call it right before a step that must not run twice. */
   stillWanted?(): Promise<void>
 }
 
-/** What it takes to look at a point without restoring it. */
+/** Read access to a recovery point, for inspecting it without a restore. */
 export interface Looking {
   context: DriverContext
   source: ArtifactSource
 }
 
-/** What a restore over the live target would change there. */
+/** The changes that a restore in place would make to the live target. */
 export interface Difference {
-  /** The live target, by a name that people know. */
+  /** The display name of the live target. */
   target: string
-  /** It is in the point only, in both and not the same, in the live target only. */
+  /** Number of items that only the recovery point has. `removed` counts the items that only the live target has. */
   added: number
   changed: number
   removed: number
   same: number
-  /** The first of them. */
+  /** The first changes; the list may be truncated. */
   changes: { change: 'added' | 'changed' | 'removed'; name: string; why?: string }[]
 }
 
-/** A question of the user's own about what was restored, in the words of the driver. */
+/** A user-defined check of restored data (`verify.checks`). All fields except `name` are driver-specific. */
 export interface UserAssertion {
   name: string
   [question: string]: unknown
 }
 
+/** The position at which a point-in-time recovery stops. */
 export interface RestoreTarget {
   time?: string
   lsn?: string
   xid?: string
   name?: string
-  /** The number of an event. */
+  /** The sequence number of an event. */
   sequence?: number
   latest?: boolean
   timeline?: number
 }
 
+/** The result of a restore to a new instance. */
 export interface Restored {
   target: Target
   /** Where replay stopped, for engines that replay. */
   stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
   bytes: number
-  /** What an operator has to know of it. */
+  /** Information for the operator. */
   notes?: string[]
-  /** What was asked for and may not be in it. */
+  /** Describes requested data that may be missing. */
   warnings?: string[]
 }
 
-/** Over a live target: beside it first, then in its place, atomically where the engine can; the old one kept where it can be. */
+/**
+ * A restore in place: stage the data, then commit it or roll back. If the engine allows it, the commit is atomic and keeps the old data.
+ */
 export interface LiveRestore {
-  /** Names the live target beyond doubt: what `confirm` must repeat. A choice may name another target than the source. */
+  /** Returns the unique identifier of the live target, which the operator must confirm. `choice` may select another target. */
   fingerprint(choice?: RestoreChoice): Promise<string>
   /**
-   * Throws CONFIRM_MISMATCH, SPACE_SHORT. Changes nothing. With the artifacts at hand, a refusal may say what the restore
-   * would change.
+   * Checks the preconditions without changing anything. If a reader is given, a refusal may list the changes that the restore would make.
+   *
+   * @throws CONFIRM_MISMATCH if `confirm` is not the fingerprint.
+   * @throws SPACE_SHORT if there is not enough free space.
    */
   check(manifest: Manifest, confirm: string, choice?: RestoreChoice, looking?: Looking): Promise<void>
-  /** What will take the place, filled from the point and compared. A half of an earlier try is removed first. `oid` names it beyond doubt. */
+  /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. `oid` uniquely identifies the staged data. */
   restoreAside(
     context: DriverContext,
     manifest: Manifest,
@@ -221,66 +236,69 @@ export interface LiveRestore {
     place?: { dir: string; choice: RestoreChoice },
   ): Promise<{ database: string; oid?: string; bytes: number; warnings?: string[] }>
   /**
-   * Puts it in the place of the live one. Safe to repeat: a swap that happened is found again. With the oid that
-   * restoreAside gave, nothing else is swapped in: a straggler may have made it again, half full.
+   * Commits: replaces the live data with the staged data. It is idempotent. If `oid` is given, only that staged data is accepted, because a
+   * stale attempt may have recreated it incompletely.
    */
   swap(manifest: Manifest, confirm: string, oid?: string, filling?: Filling): Promise<Swapped>
-  /** Asked of the live target once it was replaced and everything around it is back; a failure degrades the restore. */
+  /** Steps that run after the commit, once dependent applications are back. A failure degrades the restore. */
   readonly afterwards?: readonly { name: string; run(context: DriverContext): Promise<void> }[]
-  /** True where such a choice brings the projections back itself: then they are not built anew. */
+  /** True if a restore with these options includes the projections, so they need no rebuild. */
   restoresProjections?(choice: RestoreChoice): boolean
-  /** Removes what restoreAside made; no error where there is nothing, nothing happens after a swap. */
+  /** Rolls back: removes the staged data. Does nothing if there is none, or after a commit. */
   removeAside(manifest: Manifest, place?: { dir: string; choice: RestoreChoice }): Promise<void>
 }
 
+/** The result of committing a restore in place. */
 export interface Swapped {
   database: string
-  /** The name under which what was replaced is kept. */
+  /** The name under which the replaced data is kept. */
   keptAs?: string
-  /** What an operator does with what is kept, or has to know now. */
+  /** Information and follow-up actions for the operator. */
   notes?: string[]
-  /** What is lacking although it is in its place. */
+  /** Warnings about data that is missing although the commit succeeded. */
   warnings?: string[]
 }
 
+/** The input for pruning an engine's own WAL archive. */
 export interface ArchiveKeeping {
-  /** Every moment of this span before now stays recoverable, like `7d`. */
+  /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
-  /** All points of the archive, of whichever source; a sound one, whose proof did not fail, may be what replay begins with. */
+  /** The recovery points of all sources that use the archive. `sound` means no failed verification, so replay may start from it. */
   points: readonly { manifest: Manifest; sound: boolean }[]
-  /** Points that a dry run would have deleted by now. */
+  /** In a dry run: the recovery points that a real run would already have deleted. */
   leaving?: readonly Manifest[]
   dryRun: boolean
 }
 
-/** A log that `holdfast wal-push` archives, and what is to be kept of it. */
+/** The input for planning the pruning of a `holdfast wal-push` archive. `held` lists its segments. */
 export interface LogKeeping {
   archive: string
   held: readonly Held[]
-  /** Every point that stays, of whichever archive. */
+  /** All retained recovery points, regardless of their archive. */
   points: readonly Manifest[]
-  /** Ids of those that failed their verification, or need one that did. */
+  /** IDs of the recovery points that failed verification, or whose dependency did. */
   unsound?: readonly string[]
-  /** What was archived since stays. */
+  /** Segments that were archived at or after this time are kept. */
   before: Date
 }
 
+/** The segments to prune from a `holdfast wal-push` archive. */
 export interface LogLeaving {
-  /** Names of what goes, oldest first: never with a gap before what stays. */
+  /** Segment names, oldest first. Pruning them never leaves a gap. */
   go: string[]
-  /** So many more are old enough, and stay for this point. */
+  /** The number of expired segments that are kept, and the recovery point that needs them. */
   needed?: { segments: number; by: string }
-  /** Why nothing may go. */
+  /** The reason why nothing can be pruned. */
   left?: string
-  /** Entries after this point that no segment has, and later ones have: no moment behind them is reached from it. */
+  /** Gaps in the log after the recovery point `after`. Replay from that recovery point cannot pass them. */
   missing?: { gaps: Gap[]; after: string }
 }
 
-/** A backup that was taken without Holdfast, and can become a point. */
+/** A backup that was taken without Holdfast and can be imported. */
 export interface FoundBackup {
-  /** The same whenever and wherever it is found: a digest, a label of the engine. */
+  /** A stable identifier that does not depend on the location, such as a digest or an engine label. */
   origin: string
-  /** Where it is, for people. */
+  /** Its location, for display. */
   from: string
   kind: PointKind
   createdAt: string
@@ -289,27 +307,30 @@ export interface FoundBackup {
   tags: string[]
   schemaVersion?: string | number
   sizeBytes: number
-  /** What is not known of it. */
+  /** Warnings about unknown or uncertain properties of the backup. */
   warnings: string[]
 }
 
+/** The result of scanning for backups to import. */
 export interface FoundBackups {
-  /** Oldest first: what others need comes before them. */
+  /** Oldest first, so that each backup follows its dependencies. */
   backups: FoundBackup[]
-  /** Those that are points already. */
+  /** Number of backups that were imported earlier. */
   already: number
-  /** What is no backup for this source, and why; `broken` where it was meant as one. */
+  /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
   left: { from: string; why: string; broken: boolean }[]
 }
 
-/** Backups from before Holdfast, as points of the source. Nothing is changed or removed where they are. */
+/** Imports existing backups as recovery points. The originals are never changed or removed. */
 export interface Adoption {
   /**
-   * Looks through the places, each a path or what else the driver calls a place; reads what it finds. `known` are origins of points,
-   * also of other sources that share an engine's repository; `own` are those of this source: what a point of it may build on.
+   * Scans paths or other driver-specific locations for backups.
+   *
+   * @param known - Origins of the recovery points of all sources that share the engine's repository.
+   * @param own - Origins of this source's recovery points, which an imported backup may depend on.
    */
   find(context: DriverContext, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<FoundBackups>
-  /** What `find` found becomes what a capture gives. Throws INTEGRITY where it is not the same any more. */
+  /** Imports a backup that `find` returned. Throws INTEGRITY if it has changed since the scan. */
   take(
     context: DriverContext,
     backup: FoundBackup,
@@ -318,20 +339,23 @@ export interface Adoption {
   ): Promise<Captured & { versions: Record<string, string> }>
 }
 
+/** Whether enough was written to take another backup. */
 export interface Due {
   due: boolean
-  /** In words, for whoever looks at a run that did nothing. */
+  /** The reason, for operators who inspect a run that did nothing. */
   detail: string
 }
 
+/** The input for pruning the snapshots that an engine keeps on the source host. */
 export interface SnapshotKeeping {
-  /** Younger ones stay, like `7d`. */
+  /** Snapshots younger than this duration, such as `7d`, are kept. */
   keep: string
-  /** Points that a restore has proved. */
+  /** The recovery points that were verified by a restore. */
   good: readonly Manifest[]
   dryRun: boolean
 }
 
+/** Backs up, restores and verifies one source. Optional members are features that only some engines have. */
 export interface SourceDriver {
   readonly kind: string
   readonly capabilities: {
@@ -339,30 +363,27 @@ export interface SourceDriver {
     incremental: boolean
     hostBound: boolean
     parts: boolean
-    /** A point may have objects of its base among its artifacts: an incremental one, of a driver without these each. */
+    /** True if a recovery point may reuse objects of `BackupRequest.base`. A driver with incremental backups does so only for those. */
     sharesObjects?: boolean
-    /** What of a restore may be chosen; anything else is refused before it begins. */
+    /** The supported restore options. Others are refused before the restore starts. */
     choices?: readonly (keyof RestoreChoice)[]
   }
-  /** Looks at the source and changes nothing. */
+  /** Inspects the source without changing it. */
   preflight(context: DriverContext): Promise<Preflight>
-  /**
-   * For an engine that leaves a file or a snapshot behind: makes it, and says where it is. Found again by the id at a
-   * second try; capture is given it.
-   */
+  /** Makes the engine write a file or snapshot, which `capture` then uploads. A retry finds the existing snapshot by the request's ID. */
   snapshot?(context: DriverContext, request: CaptureRequest): Promise<Snapshot>
-  /** Removes what `snapshot` left for this id, also of a try that was killed. Harmless where there is nothing. */
+  /** Removes the snapshot with this ID, including the leftovers of a killed attempt. It is idempotent. */
   removeSnapshot?(context: DriverContext, id: string): Promise<void>
   /**
-   * Where the source stands now, in its own words: what it holds at this moment is in every point that is captured later.
-   * An engine that can leaves a mark of that name, to which a recovery can go exactly.
+   * Returns the source's current position in a driver-specific format. Every later backup contains the data up to it. If the engine
+   * supports it, this also creates a restore point named `label`.
    */
   mark?(context: DriverContext, label: string): Promise<Record<string, string>>
-  /** One consistent capture. Leaves nothing behind on the source but its snapshot, also when it fails or is stopped. */
+  /** Takes one consistent backup. It leaves nothing on the source except its snapshot, even after a failure or cancellation. */
   capture(context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured>
   /**
-   * Restores the point into a new instance under `dir`, quarantined: no archiving, no replication, no network. Removes
-   * what an earlier try left in `dir` first. `to` is refused by drivers without point in time.
+   * Restores a recovery point to a new instance in `dir`, isolated from archiving, replication and the network. It first removes the
+   * leftovers of an earlier attempt. Drivers without point-in-time recovery refuse `to`.
    */
   restore(
     context: DriverContext,
@@ -370,73 +391,70 @@ export interface SourceDriver {
     source: ArtifactSource,
     options: { dir: string; to?: RestoreTarget; promote?: boolean; choice?: RestoreChoice },
   ): Promise<Restored>
-  /** Every assertion of the depth on a restored target. A failed one is a result, not an error. */
+  /** Runs the checks of this depth on a restored instance. A failed check is returned, not thrown. */
   verify(
     context: DriverContext,
     manifest: Manifest,
     target: Target,
     options: { depth: 'restore' | 'full'; assertions: readonly UserAssertion[] },
   ): Promise<Assertion[]>
-  /** Stops the instance and removes `dir`. May be called twice and on halves. */
+  /** Stops the instance and removes `dir`. It is idempotent, and also works after a partial restore. */
   destroy(target: { dir: string }): Promise<void>
-  /** The point to begin with for a target, of those given; throws TARGET_OUT_OF_RANGE, TARGET_AMBIGUOUS. Changes nothing. */
+  /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
   plan?(target: RestoreTarget, manifests: readonly Manifest[]): Promise<{ label: string; timeline: number; pointId?: string }>
-  /** What can be recovered, with its gaps: of a source that archives its log. */
+  /** Returns the recovery windows and gaps of a source that archives its log. */
   window?(): Promise<Windows>
-  /** Asks the engine, without reading, for the backup that a point references: what the depth `list` means for such points. */
+  /** Verification at depth `list` for a backup that the engine stores: checks that it exists, without reading its data. */
   listReference?(manifest: Manifest): Promise<Assertion[]>
   /**
-   * Reads the engine's whole repository again: what the depth `read` means for points that reference it, however long it
-   * takes. With a manifest it tells what is wrong for that point: damage to backups that it does not need is not.
+   * Verification at depth `read` for backups that the engine stores: reads the engine's whole repository, without a time limit. With
+   * `manifest`, it reports only the damage that affects that recovery point.
    */
   verifyRepository?(context: DriverContext, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
-  /** Putting a point in the place of the live database; absent where that is not possible. */
+  /** Absent if the source cannot be restored in place. */
   live?: LiveRestore
-  /** What to do instead, or about it, where that depends on the source. */
+  /** Explains why `live` is absent, or what to do instead. */
   readonly notLive?: string
-  /** Taking over backups that others took; absent where a driver knows none. */
+  /** Absent if the driver cannot import backups. */
   readonly adoption?: Adoption
-  /** What `live` would change, by a look that changes nothing. */
+  /** Returns the changes that a restore in place would make, without changing anything. */
   diff?(manifest: Manifest, choice: RestoreChoice, looking: Looking): Promise<Difference>
-  /** Removes what the engine itself stores of a point, by its label: the manifest is gone by then. May be called twice. */
+  /** Deletes the engine's backup with this label, after its manifest was deleted. It is idempotent. */
   expirePoint?(label: string): Promise<void>
-  /** Labels of the engine's backups that need this one, so that expirePoint would refuse. */
+  /** Returns the labels of the engine backups that depend on this one, and would make `expirePoint` refuse. */
   dependentsOf?(label: string): Promise<string[]>
   /**
-   * Removes what the engine stores of a capture that is no point and will be none, by its id: also what a try left that
-   * was killed. `published` are labels that belong to points and are left alone. Harmless where there is nothing.
+   * Deletes what the engine stored for a backup that will never be published, including the leftovers of a killed attempt. Backups whose
+   * labels are in `published` are kept. It is idempotent.
    */
   discardCapture?(context: DriverContext, id: string, published: readonly string[]): Promise<void>
   /**
-   * Removes what the archive holds from before the window, but for what the points need to be restored by themselves;
-   * with `dryRun` only says how much that is. Why nothing may go is a result, not an error.
+   * Prunes the WAL from before the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it only
+   * reports the amount. If nothing can be pruned, the reason is returned, not thrown.
    */
   expireArchive?(keeping: ArchiveKeeping): Promise<ArchiveExpiry>
-  /** Labels of the backups without which a moment of the window could no longer be recovered to. */
+  /** Returns the labels of the base backups that the recovery window needs. */
   findBases?(keeping: Pick<ArchiveKeeping, 'window' | 'points'>): Promise<string[]>
-  /** What of a log that `holdfast wal-push` archives no point needs any more; takes nothing away. */
+  /** Selects the segments of a `holdfast wal-push` archive that no recovery point needs. It deletes nothing. */
   planLog?(keeping: LogKeeping): LogLeaving
-  /** Whether so much came since the newest point that another one is due: for a source whose points follow what is written. */
+  /** Decides whether enough was written since the newest recovery point to take another. */
   due?(context: DriverContext, newest: Manifest | undefined): Promise<Due>
-  /** Removes what the engine keeps of its own snapshots where the source is, as far as it is in good points. */
+  /** Prunes the engine's snapshots on the source host, but only those whose content is in a verified recovery point. */
   expireSnapshots?(context: DriverContext, keeping: SnapshotKeeping): Promise<SnapshotExpiry>
   /** Ends the current WAL segment and returns its name once the archive has it. */
   switchWal?(): Promise<string>
 }
 
-/** What a driver is made with, beside the configuration of its source. */
+/** The dependencies that a driver receives in addition to the configuration of its source. */
 export interface DriverWiring {
   /** The name of the source. */
   source: string
-  /** Of a source on PostgreSQL: where the server is now; of a pair, the side that takes writes. */
+  /** PostgreSQL only: returns the current connection string. In a failover group, it points to the primary site. */
   connection(): Promise<string>
-  /** The value of a secret reference, at the last moment. */
+  /** Resolves a secret reference. Call it only when the value is needed. */
   secret(reference: string): Promise<string>
-  /**
-   * An archive of the configuration, for an engine that ships its log with `holdfast wal-push`. With `together` as one with its
-   * copies, which may reach further back.
-   */
+  /** Opens a `holdfast wal-push` archive by name. With `together`, it includes the archive's replicas, which may reach further back. */
   archive?(name: string, options?: { together?: boolean }): Promise<FetchingArchive>
-  /** What runs Holdfast itself: no run restores over what it stands on. */
+  /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
 }

@@ -1,7 +1,4 @@
-/**
- * The one list of drivers. A driver's configuration is always at hand; its code, with the packages that it needs, is
- * loaded where a source asks for it. `staged` ones leave a file or a snapshot first, which is uploaded in a step of its own.
- */
+/** The registry of drivers. Configuration schemas are loaded at start-up; a driver's code and packages are loaded on first use. */
 import type { z } from 'zod'
 import { bucketSource } from './bucket/config.ts'
 import { commandSource } from './command/config.ts'
@@ -24,6 +21,7 @@ interface Registered {
   load(): Promise<{ createDriver: unknown }>
 }
 
+/** The configuration schema and lazy loader of each driver, by the value of a source's `driver`. */
 export const DRIVERS = {
   bucket: { config: bucketSource, load: () => import('./bucket/index.ts') },
   command: { config: commandSource, load: () => import('./command/index.ts') },
@@ -41,5 +39,5 @@ export const DRIVERS = {
   vault: { config: vaultSource, load: () => import('./vault/index.ts') },
 } as const satisfies Record<string, Registered>
 
-/** Whether sources of this driver are captured in two steps. */
+/** True if the driver first creates a file or snapshot, which a separate activity then uploads. */
 export const isStaged = (driver: keyof typeof DRIVERS): boolean => (DRIVERS[driver] as Registered).staged === true

@@ -1,4 +1,4 @@
-/** Who moves where, decided from what both sides look like; pure, so that every combination is a test. */
+/** Decides the direction and epoch of a failover from the state of both sites, and checks its preconditions. Performs no I/O. */
 import type { PairMode, SiteFacts } from '../contract/failover.ts'
 import { HoldfastError } from '../core/errors.ts'
 
@@ -10,6 +10,7 @@ export interface Question {
   facts: Record<string, SiteFacts>
 }
 
+/** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocks` prevents the run. */
 export interface Judged {
   from: string
   to: string
@@ -17,7 +18,11 @@ export interface Judged {
   findings: { name: string; ok: boolean; blocks: boolean; detail: string }[]
 }
 
-/** Throws NOT_READY where nobody can say which side moves: then a person has to. */
+/**
+ * Selects the old and new primary site and the next epoch.
+ *
+ * @throws NOT_READY if the direction cannot be determined, for example if both sites accept writes, or if a failback has nothing to do.
+ */
 export function judge({ group, mode, home, facts }: Question): Judged {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
@@ -35,7 +40,7 @@ export function judge({ group, mode, home, facts }: Question): Judged {
   return { from, to, epoch: Math.max(...epochs) + 1, findings }
 }
 
-/** The dead primary: the side that is down, or, where both are, the one that is at home. */
+/** Returns the failed primary: the site opposite the standby, or the home site if no site is a running standby. */
 function downSide(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
   const standby = names.find((name) => facts[name]?.role === 'standby')
   return standby ? names.find((name) => name !== standby) : home
@@ -46,7 +51,7 @@ function findingsOf(mode: PairMode, to: string, target: SiteFacts | undefined): 
   return mode === 'rebuild' ? [hostAnswers(to, target)] : [hostAnswers(to, target), ...standbyFindings(to, target)]
 }
 
-/** An approver decides about a primary that may be healthy. */
+/** Warns the approver if the old primary still answers and only its worker is down. */
 const lifeOf = (from: string, { listensAt }: Partial<SiteFacts> = {}): Judged['findings'] =>
   listensAt === undefined
     ? []
@@ -89,7 +94,7 @@ function standbyFindings(to: string, target: SiteFacts | undefined): Judged['fin
   ]
 }
 
-/** Silence is no answer: a side that nobody could ask may well be the one that takes writes. */
+/** Builds the error for a group without a known primary. A site that does not answer may still be accepting writes. */
 function noPrimary(group: string, facts: Question['facts']): HoldfastError {
   const silent = Object.entries(facts).filter(([, { reachable, running, role }]) => !reachable || (running && role === 'down'))
   if (silent.length === 0) return notReady(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)

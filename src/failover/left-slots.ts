@@ -1,14 +1,14 @@
-/** Replication slots that a switch leaves behind: their consumers would miss changes without a word. */
 import type { PairPlan, SiteFacts } from '../contract/failover.ts'
 
 export interface Move {
   from: string
   to: string
   facts: Record<string, SiteFacts>
-  /** The slot of the pair itself, which is made again wherever it is needed. */
+  /** The group's own slot, which is recreated wherever it is needed. */
   own: string
 }
 
+/** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
 export function leftSlots({ from, to, facts, own }: Move): PairPlan['findings'] {
   const finding = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
   const old = facts[from]?.slots

@@ -1,21 +1,22 @@
-/** What clients get: the address behind a name, asked of one DNS server at the moment it is needed. */
 import { lookup, Resolver } from 'node:dns/promises'
 import { isIP } from 'node:net'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { formatServer, parseServer, plainName } from './traffic/names.ts'
 
 export interface RouteOptions {
-  /** For the server's answer, each time it is asked. */
+  /** Timeout of each query. Default: 2 s. */
   timeoutMs?: number
 }
 
-/** More aliases than this are a loop. */
+/** A longer CNAME chain is treated as a loop. */
 const MAX_ALIASES = 8
 
 /**
- * The IPv4 address of the record as this server (`address:port`) gives it, through aliases; one that leads out of its
- * zones is looked up by the system. Nothing is cached. Throws NOT_FOUND where there is none, TRAFFIC_UNCONFIRMED where
- * the server gives no answer.
+ * Resolves a record to an IPv4 address on one name server (`address:port`), without caching. Follows CNAMEs, and uses the system resolver
+ * for a target outside the server's zones.
+ *
+ * @throws NOT_FOUND if the record has no address.
+ * @throws TRAFFIC_UNCONFIRMED if the server does not answer.
  */
 export async function currentAddress(record: string, server: string, options: RouteOptions = {}): Promise<string> {
   const resolver = await resolverFor(server, options)
@@ -38,13 +39,13 @@ export async function currentAddress(record: string, server: string, options: Ro
 async function resolverFor(server: string, { timeoutMs = 2_000 }: RouteOptions): Promise<Resolver> {
   const { host, port } = parseServer(server)
   const address = isIP(host) ? host : (await lookup(host)).address
-  // A new one each time: a resolver that is kept may remember.
+  // Create a new resolver for each lookup, because a reused resolver may cache answers.
   const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
   resolver.setServers([formatServer(address, port)])
   return resolver
 }
 
-/** No such name, nothing of this type, and a name of a zone that the server does not hold are all answers. */
+/** Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
 async function answer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
   try {
     return await question

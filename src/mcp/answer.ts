@@ -1,4 +1,4 @@
-/** What tools have in common: an answer as data, an error that an agent can act on, and runs that outlast a request. */
+/** Helpers that the MCP tools share: structured results, actionable errors, and runs that outlast a request. */
 import type { CallToolResult } from '@modelcontextprotocol/server'
 import type { WorkflowHandle } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
@@ -11,6 +11,7 @@ import type { AgentParts } from './server.ts'
 
 type Answer<T> = { structuredContent: T } | (CallToolResult & { isError: true })
 
+/** Runs a tool handler. Converts an exception to an error result with a code and a hint for the agent. */
 export async function answered<T extends object>(act: () => Promise<T>): Promise<Answer<T>> {
   try {
     return { structuredContent: await act() }
@@ -20,7 +21,11 @@ export async function answered<T extends object>(act: () => Promise<T>): Promise
   }
 }
 
-/** The only one, where none is named. */
+/**
+ * Returns the name of the given source, or of the only configured source if none is given.
+ *
+ * @throws NOT_FOUND if the source is unknown or ambiguous.
+ */
 export function sourceFor({ sources }: Config, source: string | undefined): string {
   const names = Object.keys(sources)
   const found = source ?? (names.length === 1 ? names[0] : undefined)
@@ -29,17 +34,17 @@ export function sourceFor({ sources }: Config, source: string | undefined): stri
   throw new HoldfastError('NOT_FOUND', problem, { next: `give "source": one of ${names.join(', ') || 'none, because none is configured'}` })
 }
 
-/** Clients give up on an answer after a minute. */
+/** MCP clients time out after one minute, so tools respond earlier. */
 const PATIENCE_MS = 45_000
 
 export interface Run<T> {
   run: string
-  /** Absent while it is still running: recovery.status says how it ended. */
+  /** Absent if the run failed or is still in progress. The `recovery.status` tool reports later outcomes. */
   result?: T
   failure?: Failure
 }
 
-/** Starts it and waits as long as a client does. */
+/** Starts a workflow and waits up to `MAX_WAIT_MS` for its result. */
 export async function runFor<T extends WorkflowType>(
   { client }: AgentParts,
   type: T,
@@ -59,7 +64,7 @@ export async function runFor<T extends WorkflowType>(
   }
 }
 
-/** The result, or the failure as an error. Undefined for a run that goes on. */
+/** Returns the result of a run, or undefined if it is still in progress. Throws if the run failed. */
 export function resultOf<T>({ result, failure }: Run<T>): T | undefined {
   if (!failure) return result
   throw new HoldfastError(failure.code as 'UNEXPECTED', failure.message, { next: failure.next })

@@ -1,4 +1,4 @@
-/** The tools that take and verify recovery points, with the names and fields of Meridian's plan. */
+/** The MCP tools that create, verify and list backups. Tool and field names follow an external specification (Meridian's plan). */
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import { omissionSchema } from '../core/records.ts'
@@ -90,7 +90,7 @@ export function addBackupTools(server: McpServer, parts: AgentParts): void {
         const result = resultOf(run)
         if (!result) return { run: run.run, running: true }
         const { ok, failures } = result
-        // A restore reads everything that was stored, and compares its digests.
+        // A verification restores every artifact and compares its checksum.
         return { run: run.run, verified: ok, verified_at: new Date().toISOString(), checksum_valid: ok, failures }
       }),
   )

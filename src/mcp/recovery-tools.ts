@@ -1,4 +1,4 @@
-/** What an agent can ask before anything is done: how everything stands, and what a recovery would mean. */
+/** The read-only MCP tools that report status, plan a recovery, compare backups and check failover readiness. */
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import { requireRole } from '../access/roles.ts'
@@ -33,7 +33,7 @@ export function addRecoveryTools(server: McpServer, parts: AgentParts): void {
         if (run !== undefined) return { ...(await describeRun(await parts.client(), run)) }
         const { at, health, reasons, sources, groups, waiting, problems } = await parts.overview()
         const wanted = name === undefined ? undefined : sourceFor(config, name)
-        // The calendar and the sizes are for eyes.
+        // Omit `days` and `sizes`, which only feed the charts of the web UI.
         const shown = sources.filter((one) => wanted === undefined || one.source === wanted).map(({ days: _, sizes: __, ...rest }) => rest)
         return { at, health, reasons, sources: shown, groups, waiting, problems }
       }),

@@ -1,4 +1,6 @@
-/** What an agent may only ask for: a person confirms it on the page or the command line, by another way in than the agent's. */
+/**
+ * The MCP tools for restores and deletions. A person must confirm a restore in place or a deletion in the web UI or on the command line.
+ */
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import { requireRole } from '../access/roles.ts'
@@ -20,7 +22,7 @@ const asked = {
 export function addRequestTools(server: McpServer, parts: AgentParts): void {
   const { config, person, pageUrl } = parts
 
-  /** A run that was refused for want of a confirmation is the request: its page has the button. */
+  /** A run that failed for lack of confirmation serves as the pending request. Its page offers the confirmation button. */
   const pendingOf = ({ run, failure }: Run<unknown>) =>
     failure?.code === 'CONFIRM_MISMATCH' && {
       pending: {
@@ -83,7 +85,7 @@ export function addRequestTools(server: McpServer, parts: AgentParts): void {
       answered(async () => {
         requireRole(person, 'operator', 'ask for a deletion')
         const name = sourceFor(config, source)
-        // Without the id once more it is refused: that is the request.
+        // The empty `confirm` makes the run fail with CONFIRM_MISMATCH, which creates the pending request.
         const run = await runFor(parts, 'deleteRecoveryPoint', { source: name, recoveryPoint, confirm: '', requestedBy: person.name })
         const pending = pendingOf(run)
         if (!pending) {

@@ -1,4 +1,4 @@
-/** Serves the agent that started this process, until it closes its end. */
+/** Serves MCP on stdin and stdout until the client closes stdin. */
 import { once } from 'node:events'
 import { serveStdio } from '@modelcontextprotocol/server/stdio'
 import type { Config } from '../config/schema.ts'
@@ -11,7 +11,10 @@ export interface StdinServing extends Pick<AgentParts, 'services' | 'pageUrl'> {
   name: string
 }
 
-/** Whoever starts it may do everything here anyway; as an agent it may only ask for what a person has to confirm. */
+/**
+ * Serves the agent with the operator role and without a token, because the local user already has full access. Destructive operations still
+ * need confirmation by a person.
+ */
 export async function serveStdin({ services, config, name, pageUrl }: StdinServing): Promise<void> {
   const connection = createConnection(config.temporal)
   const client = connection.connected

@@ -3,9 +3,9 @@ import { lookup, type LookupOptions } from 'node:dns'
 import { BlockList, isIP, type LookupFunction } from 'node:net'
 import { HoldfastError } from '../core/errors.ts'
 
-/** Metadata services of clouds, which give credentials to whoever asks, and link-local neighbours: nobody receives messages there. */
+/** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
 const NEVER = listOf(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32'], ['fe80::/10', 'fd00:ec2::254/128'])
-/** This machine and private networks: real receivers live there, and so does much else. */
+/** Loopback and private networks. They are blocked unless `notifications.privateAddresses` is set. */
 const PRIVATE = listOf(
   ['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
   ['::/128', '::1/128', 'fc00::/7'],
@@ -22,7 +22,11 @@ function listOf(four: readonly string[], six: readonly string[]): BlockList {
   return list
 }
 
-/** Throws MESSAGE_REFUSED for an address that nothing is sent to. A name passes: what it leads to is looked at by `guardedLookup`. */
+/**
+ * Checks an IP address against the block lists. Host names pass here, and `guardedLookup` checks their resolved addresses.
+ *
+ * @throws MESSAGE_REFUSED if the address is blocked.
+ */
 export function requireAllowed(host: string, privateAddresses: boolean): void {
   const address = host.replace(/^\[|\]$/g, '')
   if (isIP(address) === 0) return
@@ -35,7 +39,7 @@ export function requireAllowed(host: string, privateAddresses: boolean): void {
     refuse('it is on this machine or in a private network', 'set notifications.privateAddresses: true if the receiver is yours')
 }
 
-/** As the system resolves names, but an address that nothing is sent to is an error: checked where it is used, so that no second answer slips through. */
+/** Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding. */
 export function guardedLookup(privateAddresses: boolean): LookupFunction {
   return (host, options, callback) => {
     lookup(host, { ...(options as LookupOptions), all: true }, (error, addresses) => {

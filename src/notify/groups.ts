@@ -7,6 +7,7 @@ import type { Overview, RunSeen } from '../state/overview.ts'
 import type { Incident } from './incident.ts'
 import type { Reasons } from './runs.ts'
 
+/** Returns the incidents for the latest failover or failback of each group, for operators and for customers. */
 export function groupIncidents(overview: Overview, { failoverGroups }: Config, reasons: Reasons): Incident[] {
   return overview.groups.flatMap((seen) => {
     const { ownedBy: owner, service = 'Our service' } = failoverGroups[seen.group] ?? {}
@@ -16,17 +17,17 @@ export function groupIncidents(overview: Overview, { failoverGroups }: Config, r
   })
 }
 
-/** Phases in which clients may find nobody that takes their writes. */
+/** Phases in which clients may be unable to write. */
 const INTERRUPTING: Record<string, readonly string[]> = {
   failover: ['fence', 'drain', 'promote', 'traffic', 'first good write'],
-  // It fences and rebuilds the old side first, while the other one serves.
+  // A failback fences and rebuilds the old primary site while the current primary keeps serving.
   failback: ['drain', 'promote', 'traffic', 'first good write'],
 }
 const CHECKING = ['starting', 'readiness']
 const BEFORE = [...CHECKING, 'approval']
 
 const interrupts = ({ type, phase = '' }: RunSeen): boolean => INTERRUPTING[type]?.includes(phase) ?? false
-/** It stopped half-way, and no check has found a primary since. */
+/** True if the run stopped in an interrupting phase and no readiness check has completed since. */
 const isStuck = (run: RunSeen, { checked }: GroupOverview): boolean =>
   run.endedAt !== undefined && !isDone(run) && interrupts(run) && !(checked && checked.at > run.endedAt)
 const isDone = ({ outcome }: RunSeen): boolean => outcome === 'success' || outcome === 'degraded'
@@ -52,7 +53,7 @@ function ofSwitch(run: RunSeen, seen: GroupOverview, { waiting }: Overview, reas
     const what = `${name} waits for a person: ${asked.text.join('; ') || 'see its details'}`
     return [{ ...base, state: 'waiting', text: { what, meaning: 'It goes on only once somebody has decided.', commands: asked.commands } }]
   }
-  // It may still be refused, or wait for an approval.
+  // Too early to report: the run may still be refused, or wait for approval.
   if (run.phase === undefined || CHECKING.includes(run.phase)) return []
   const text = {
     what: `${name} has begun.`,
@@ -62,7 +63,7 @@ function ofSwitch(run: RunSeen, seen: GroupOverview, { waiting }: Overview, reas
   return [{ ...base, state: 'running', text }]
 }
 
-/** Customers hear of an interruption, not of plans, approvals or standbys. */
+/** Customers are notified only of interruptions, not of plans, approvals or standby sites. */
 function forCustomers(run: RunSeen, seen: GroupOverview, service: string): Incident[] {
   const base = { id: `customers/${seen.group}`, kind: 'switch', customers: true, title: `${service}: short interruption` } as const
   if (isStuck(run, seen) || (run.endedAt === undefined && interrupts(run))) {

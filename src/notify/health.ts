@@ -14,7 +14,7 @@ const MEANINGS: Partial<Record<Reason['code'], string>> = {
   groupNotReady: 'If the primary site failed now, moving to the other one could fail or lose data.',
 }
 
-/** The text of these reasons changes as time passes, which is no cause for a new message. */
+/** The text of these reasons changes over time, which must not trigger a new message. */
 const AGEING: readonly Reason['code'][] = ['backupStale', 'dataOutdated']
 
 const incidentId = ({ code, subject }: Reason): string => [REASONS[code].topic, subject ?? []].flat().join('/')

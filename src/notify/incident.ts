@@ -1,19 +1,20 @@
-/** What somebody has to know of now, as it is read from the state. */
+/** Derives incidents from the health verdict, failovers, runs and delivery failures. Performs no I/O. */
 import type { IncidentKind, IncidentText } from '../contract/notify.ts'
 
+/** A condition that operators or customers must be notified of. */
 export interface Incident {
-  /** What it is about, like `source/orders`. */
+  /** A stable identifier of the topic and subject, such as `source/orders`. */
   id: string
   kind: IncidentKind
-  /** A change of it is told. */
+  /** A change of this value triggers an update message. */
   state: string
   title: string
   text: IncidentText
   customers?: true
-  /** Told once; that it is over is not. */
+  /** If set, the incident is reported once, and no message is sent when it ends. */
   once?: true
-  /** It is over since, and how it ended is worth a message even if nobody was told that it began. */
+  /** The time when the incident ended (ISO 8601). The outcome is reported even if the start never was. */
   over?: string
-  /** With `over`: only who was told that it began is told that it is over. */
+  /** With `over`: reports the end only if the start was reported. */
   quiet?: true
 }

@@ -1,4 +1,4 @@
-/** Reads the state and says what is to be told: the same truth as the page, also while a repository does not answer. */
+/** Decides which notifications and monitoring pings are due, based on the same overview that the web UI shows. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
 import type { Due, Watch } from '../contract/notify.ts'
 import type { Overview } from '../state/overview.ts'
@@ -13,7 +13,12 @@ export interface Seen {
   reasons: Reasons
 }
 
-/** What there is to tell, given what was told before. Pure. */
+/**
+ * Returns the due messages and pings, and the state to pass to the next call. Incidents that depend on an unreachable repository stay
+ * unchanged.
+ *
+ * @param previous - The state from the previous call. Undefined on the first call.
+ */
 export function dueNow({ overview, reasons }: Seen, config: Config, before?: Watch): Due {
   const { at } = overview
   const silent = new Map(Object.entries(overview.silent))

@@ -4,7 +4,10 @@ import type { Ping, Watch } from '../contract/notify.ts'
 import type { Overview } from '../state/overview.ts'
 import { lastBackupOf } from '../state/overview.ts'
 
-/** What had ended before anybody watched is taken as told. */
+/**
+ * Returns the start, success and failure pings that each source's monitoring service has not received. Ignores backups that ended before
+ * `since`.
+ */
 export function pingsOf(
   { runs, sources }: Pick<Overview, 'runs' | 'sources'>,
   config: Config,
@@ -23,13 +26,13 @@ export function pingsOf(
       ended.endedAt > since &&
       ended.outcome !== 'cancelled'
     ) {
-      // A backup that ended well and could not be restored is no sign of life.
+      // A completed backup counts as a failure if the source is failing, for example after a failed verification.
       const isWell = ended.outcome !== 'failed' && health !== 'failing'
       return [{ source, signal: isWell ? 'success' : 'fail', state: end }]
     }
     const start = begun && `${begun.workflowId} began`
     if (start === undefined || said.includes(start)) return []
-    // Both are remembered, so that the last end is not told again.
+    // Keep both events in the state, so that the previous end is not reported again.
     return [{ source, signal: 'start', state: end === undefined ? start : `${end}, ${start}` }]
   })
 }

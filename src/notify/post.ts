@@ -1,12 +1,12 @@
-/** HTTP requests to receivers of messages. Their addresses may hold a secret, so no error shows more than the host. */
 import { Agent, request } from 'undici'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { guardedLookup, requireAllowed } from './addresses.ts'
 import { oneLine } from './text.ts'
 
+/** An HTTP request to a receiver. The URL may contain a secret, so errors show only its host. */
 export interface Post {
   url: string
-  /** Sent as JSON; nothing where it is undefined. */
+  /** Sent as JSON. If undefined, the request has no body. */
   body?: object
   token?: string
   privateAddresses: boolean
@@ -14,10 +14,15 @@ export interface Post {
 }
 
 const TIMEOUT_MS = 10_000
-/** Of an answer, as far as it is shown. */
+/** The maximum number of characters of a response body to include in an error. */
 const SHOWN = 200
 
-/** Resolves once the receiver has taken it. Throws RECEIVER_UNREACHABLE where it may later, and MESSAGE_REFUSED where it will not. */
+/**
+ * Sends a POST request and resolves on a 2xx response.
+ *
+ * @throws RECEIVER_UNREACHABLE if a retry may succeed.
+ * @throws MESSAGE_REFUSED if the failure is permanent.
+ */
 export async function post({ url, body, token, privateAddresses, signal }: Post): Promise<void> {
   const { host, hostname } = parsed(url)
   requireAllowed(hostname, privateAddresses)
@@ -50,14 +55,14 @@ export async function post({ url, body, token, privateAddresses, signal }: Post)
   }
 }
 
-/** Redirects are not followed: they could lead anywhere. */
+/** Redirects count as failures, because they could lead to any address. */
 function refusal(host: string, status: number, said: string): HoldfastError {
   const mayTakeItLater = status >= 500 || status === 408 || status === 425 || status === 429
   const message = `${host} answers with status ${status}${said ? `: ${said}` : ''}`
   return new HoldfastError(mayTakeItLater ? 'RECEIVER_UNREACHABLE' : 'MESSAGE_REFUSED', message, { object: host })
 }
 
-/** Without a word of what is wrong: it may hold a secret. */
+/** Parses an HTTP or HTTPS URL. The error omits the URL, which may contain a secret. */
 export function parsed(url: string): URL {
   const address = URL.parse(url)
   if (address && ['http:', 'https:'].includes(address.protocol)) return address

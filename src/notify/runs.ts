@@ -7,9 +7,10 @@ import { SWITCHES } from '../state/groups.ts'
 import type { Overview } from '../state/overview.ts'
 import type { Incident } from './incident.ts'
 
-/** By workflow id, what an ended run said of itself: why it failed, or what it did. */
+/** The error message or result summary of each finished run, by workflow ID. */
 export type Reasons = ReadonlyMap<string, string>
 
+/** Returns an incident for each run that waits for an operator, except failovers and failbacks. */
 export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incident[] {
   return waiting
     .filter(({ run }) => !SWITCHES.includes(run.type))
@@ -39,7 +40,7 @@ export function runIncidents(overview: Overview, reasons: Reasons): Incident[] {
     }))
 }
 
-/** Messages that did not reach a channel are told on the others. */
+/** Returns an incident for each channel with undelivered messages, so that other channels report the failure. */
 export function channelIncidents(unsent: readonly { to: string; why: string }[], channels: readonly string[]): Incident[] {
   const byChannel = Map.groupBy(unsent, ({ to }) => to)
   return [...byChannel].flatMap(([channel, failures]) =>

@@ -1,4 +1,4 @@
-/** Sends one message through one channel, or a sign of life to a service that waits for it. */
+/** Delivers notifications and monitoring pings, and blocks receiver addresses that would allow server-side request forgery. */
 import type { ChannelConfig, Config } from '../config/schema.ts'
 import { named } from '../config/named.ts'
 import { resolveSecret } from '../config/secrets.ts'
@@ -8,12 +8,17 @@ import { parsed, type Post, post } from './post.ts'
 
 export type Notifying = Pick<Config, 'notifications' | 'sources'>
 
-/** Resolves with what was lacking although it was sent. Throws RECEIVER_UNREACHABLE where it may help to try again, else MESSAGE_REFUSED. */
+/**
+ * Sends a message through its channel. Returns a warning if it was delivered only in part.
+ *
+ * @throws RECEIVER_UNREACHABLE if a retry may succeed.
+ * @throws MESSAGE_REFUSED if the failure is permanent.
+ */
 export async function send({ notifications }: Notifying, message: Message, signal?: AbortSignal): Promise<string | undefined> {
   const { channels, privateAddresses } = notifications
   const channel = named('channel', channels, message.channel)
   if (channel.type === 'email') {
-    // Its library is loaded by those who have such a channel.
+    // Imported lazily, so that the SMTP library loads only if an email channel is used.
     const { sendEmail } = await import('./channels/email.ts')
     return sendEmail(channel, message)
   }
@@ -34,7 +39,7 @@ async function requestFor(channel: Exclude<ChannelConfig, { type: 'email' }>, me
     case 'pagerduty':
       return { url: new URL('/v2/enqueue', parsed(url)).href, body: pagerdutyBody(message, await resolveSecret(channel.routingKey)) }
     case 'ntfy': {
-      // The topic is the last part of its address, and stands in the JSON instead.
+      // ntfy expects JSON messages at its root URL, so move the topic from the last path segment into the body.
       const { href } = parsed(url)
       const at = href.lastIndexOf('/')
       return { url: href.slice(0, at + 1), body: ntfyBody(message, href.slice(at + 1)), ...token }
@@ -42,7 +47,10 @@ async function requestFor(channel: Exclude<ChannelConfig, { type: 'email' }>, me
   }
 }
 
-/** `/start` and `/fail` below the address, as Healthchecks and its like have them; the address itself after a success. */
+/**
+ * Pings the monitoring URL of a source, or the heartbeat URL if `source` is undefined. Follows the Healthchecks convention: the plain URL
+ * means success, and `/start` or `/fail` is appended otherwise.
+ */
 export async function ping({ notifications, sources }: Notifying, { source, signal }: Partial<Ping>): Promise<void> {
   const configured = source === undefined ? notifications.heartbeat : named('source', sources, source).ping
   if (configured === undefined) return

@@ -3,7 +3,7 @@ import type { ChannelConfig, NotificationsConfig } from '../config/schema.ts'
 import { INCIDENT_KINDS, type IncidentKind, type Severity } from '../contract/notify.ts'
 import { seconds } from '../core/duration.ts'
 
-/** Where the configuration names no channels: the communication plan of most teams. */
+/** The channel types for each severity, if the configuration names no channels for it. */
 const USUAL: Record<Severity, readonly ChannelConfig['type'][]> = {
   P1: ['pagerduty', 'slack', 'email', 'ntfy', 'webhook'],
   P2: ['slack', 'email', 'ntfy', 'webhook'],
@@ -17,7 +17,10 @@ export const severityOf = ({ incidents }: Pick<NotificationsConfig, 'incidents'>
 export const delayMs = ({ severities }: Pick<NotificationsConfig, 'severities'>, severity: Severity): number =>
   1000 * seconds(severities[severity].after)
 
-/** Channels of operators: no incident goes unheard because the usual kind of channel is missing. */
+/**
+ * Returns the operator channels for a severity. Falls back to all operator channels if none has a default type, so that no incident is
+ * lost.
+ */
 export function channelsFor({ channels, severities }: Pick<NotificationsConfig, 'channels' | 'severities'>, severity: Severity): string[] {
   const named = severities[severity].channels
   if (named) return named.filter((name) => channels[name]?.audience === 'operators')

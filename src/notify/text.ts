@@ -1,11 +1,12 @@
-/** A message in words, for channels that people read. Pure. */
+/** Formats a notification as plain text and as the request body for each channel type. Performs no I/O. */
 import type { Message } from '../contract/notify.ts'
 import { moment, span, timeZone } from '../core/readable.ts'
 
-/** What moves a cursor, hides text or begins a header line; a line break is kept where it may stand. */
+/** Control and format characters, which could move a cursor, hide text or inject a header. */
 const CONTROLS = /[\p{Cc}\p{Cf}\u2028\u2029]+/gu
+/** Replaces control characters and runs of whitespace with single spaces. */
 export const oneLine = (text: string): string => text.replace(CONTROLS, ' ').replace(/\s+/g, ' ').trim()
-/** Longer ones are cut: the details are on the page. */
+/** Longer paragraphs are truncated. The web UI has the details. */
 const LONGEST = 1_000
 const paragraph = (text: string): string => {
   const line = oneLine(text)
@@ -14,14 +15,14 @@ const paragraph = (text: string): string => {
 
 const STANDING = { opened: '', changed: 'Update: ', ended: 'Over: ' } as const
 
-/** The same for all messages of a thread: mail programs keep them together by it. */
+/** Returns the subject without an event prefix, so that mail clients group the messages of a thread. */
 export const subjectOf = ({ severity, title, customers }: Message): string =>
   customers ? oneLine(title) : `[${severity}] ${oneLine(title)}`
 
-/** One line that stands by itself. */
+/** Returns the subject with a prefix that marks updates and resolved incidents. */
 export const headline = (message: Message): string => `${STANDING[message.event]}${subjectOf(message)}`
 
-/** What happened, what it means, what to do, who answers for it. */
+/** Returns the text of a message: the event, its impact, the commands to run, the contacts and the times. */
 export function bodyOf(message: Message): string {
   const { what, meaning, commands = [], link, owner, contacts = [], customers } = message
   const parts = [

@@ -1,4 +1,4 @@
-/** What was told of each incident, and what there is to tell now. Pure. */
+/** Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs no I/O. */
 import { createHash } from 'node:crypto'
 import type { NotificationsConfig } from '../config/schema.ts'
 import type { IncidentText, Message, Thread, Watch } from '../contract/notify.ts'
@@ -8,11 +8,11 @@ import { channelsFor, customerChannels, delayMs, severityOf } from './severities
 export interface Now {
   at: string
   incidents: readonly Incident[]
-  /** Incidents of which nothing can be said now: they stay as they are. */
+  /** Returns true if the state of an incident cannot be determined. Its thread then stays unchanged. */
   isUnknown(id: string): boolean
 }
 
-/** What ended so long ago and still cannot be told is left. */
+/** Stop retrying the final message this long after the incident ended. */
 const LATE_MS = 86_400_000
 const ENDED = 'ended'
 const isTold = (told: Thread['told']): boolean => Object.values(told).every((state) => state === ENDED)
@@ -20,7 +20,7 @@ const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse
 
 export type Threads = Pick<Watch, 'threads' | 'ended'>
 
-/** Brings the threads up to now. */
+/** Opens, updates and closes threads to match the current incidents. */
 export function follow(before: Pick<Watch, 'since' | 'threads' | 'ended'>, now: Now, config: NotificationsConfig): Threads {
   const { at, incidents, isUnknown } = now
   const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
@@ -58,19 +58,19 @@ function changed(thread: Thread, { kind, text, state }: Incident, { at, config }
   return { ...thread, text, state, severity, since: severity === thread.severity ? thread.since : at }
 }
 
-/** Of an incident that is simply no longer there. */
+/** Returns the closing text for an incident that is no longer observed. */
 function over({ title, customers, text: { path, owner } }: Thread): IncidentText {
   const what = customers ? 'The interruption is over.' : `This is no longer so: ${title}.`
   return { what, ...(path !== undefined && { path }), ...(owner !== undefined && { owner }) }
 }
 
-/** Oldest incident first. */
+/** Returns the messages that are due for these threads, in thread order. */
 export function messagesOf(threads: readonly Thread[], at: string, config: NotificationsConfig): Message[] {
   return threads.flatMap((thread) => {
     const { told, endedAt, customers, severity } = thread
     const state = endedAt === undefined ? thread.state : ENDED
     const wanted = customers ? customerChannels(config) : channelsFor(config, severity)
-    // Who was told of it is told how it goes on, whatever became of its severity.
+    // A channel that received a message of the thread also receives its updates, even if the severity changed.
     const channels = new Set([...wanted, ...Object.keys(told).filter((name) => Object.hasOwn(config.channels, name))])
     return [...channels]
       .filter((channel) => told[channel] !== state && (told[channel] !== undefined || isDue(thread, at, config)))
@@ -78,7 +78,9 @@ export function messagesOf(threads: readonly Thread[], at: string, config: Notif
   })
 }
 
-/** One that was never told and is over is told only where that itself is the news. */
+/**
+ * Decides whether a channel's first message is due. An ended incident is reported only if it had already ended when it was first observed.
+ */
 function isDue({ openedAt, endedAt, since, severity, customers }: Thread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt
   return customers === true || ageMs(since, at) >= delayMs(config, severity)

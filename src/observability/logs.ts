@@ -1,10 +1,10 @@
-/** Structured logs on stderr: stdout belongs to what a command answers. */
+/** Structured JSON logging to stderr. stdout is reserved for the output of commands. */
 import { type DestinationStream, type Logger, type LoggerOptions, pino } from 'pino'
 import { redact } from './redaction.ts'
 
 export type { Logger } from 'pino'
 
-/** Writes each line to `write`, with secrets hidden: whatever field, message or stack they are in. */
+/** Creates a logger that passes each line to `write`, after redacting secrets from all fields, messages and stack traces. */
 export function createLogger(write: (line: string) => void, level = 'info'): Logger {
   const options: LoggerOptions = {
     level,
@@ -19,7 +19,7 @@ export function createLogger(write: (line: string) => void, level = 'info'): Log
 
 let root: Logger | undefined
 
-/** The logger of one component. HOLDFAST_LOG_LEVEL is one of trace, debug, info (the default), warn, error. */
+/** Returns the logger of a component. HOLDFAST_LOG_LEVEL sets the level: trace, debug, info (the default), warn or error. */
 export function logger(component: string): Logger {
   root ??= createLogger((line) => process.stderr.write(line), process.env.HOLDFAST_LOG_LEVEL || 'info')
   return root.child({ component })

@@ -1,23 +1,23 @@
-/** The secrets that this process has resolved, so that no log shows one. */
+/** Tracks the secrets that this process has resolved, and removes them from log output. */
 
 const secrets = new Set<string>()
-/** Shorter ones would blot out ordinary words, and are no secrets. */
+/** Shorter values are not redacted, because they would match ordinary words. */
 const SHORTEST = 4
 
-/** Registers a value, and in a connection string also its password. */
+/** Registers a value for redaction. If it is a connection string, its password is also registered separately. */
 export function hideSecret(value: string): void {
   for (const word of [value, ...passwordsIn(value)]) {
     if (word.length < SHORTEST) continue
     secrets.add(word)
-    // Inside JSON a value is written with escapes.
+    // Log lines are JSON, so also register the escaped form.
     secrets.add(JSON.stringify(word).slice(1, -1))
   }
 }
 
-/** The text with every registered value replaced. */
+/** Replaces every registered secret in the text with `[hidden]`. */
 export function redact(text: string): string {
   let result = text
-  // The longest first: one secret may contain another.
+  // Replace the longest first, because one secret may contain another.
   for (const secret of [...secrets].sort((a, b) => b.length - a.length)) result = result.replaceAll(secret, '[hidden]')
   return result
 }

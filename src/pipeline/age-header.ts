@@ -1,6 +1,8 @@
 /**
- * The header of an age file (C2SP age): for each recipient the file key, wrapped. The payload after it depends on the
- * file key alone, so that another header before the same payload opens it for other recipients.
+ * Parses and rewrites age file headers (C2SP age format) and the X25519 keys that they use, for key rotation.
+ *
+ * A header wraps the file key once per recipient. The payload depends only on the file key, so other recipients can decrypt the same
+ * payload with a new header.
  */
 import { createCipheriv, createDecipheriv, createHmac, hkdfSync, timingSafeEqual } from 'node:crypto'
 import type { Reader } from '../storage/store.ts'
@@ -10,19 +12,19 @@ import { ephemeral, type Identity, recipientBytes } from './age-keys.ts'
 const INTRO = 'age-encryption.org/v1\n'
 const FOR_X25519 = 'age-encryption.org/v1/X25519'
 const FILE_KEY_BYTES = 16
-/** Some hundred recipients; what has no end of a header by then has none. */
+/** Enough for several hundred recipients. A stream whose header has not ended by then is treated as having none. */
 const MAX_HEADER = 64 * 1024
 const NONCE = Buffer.alloc(12)
 const TAG = { authTagLength: 16 } as const
 
-/** How long the header is that these bytes begin with; undefined where its end is not among them. */
+/** Returns the length in bytes of the header at the start of `bytes`, or undefined if the header is incomplete. */
 export function headerLength(bytes: Buffer): number | undefined {
   const last = bytes.indexOf('\n--- ')
   const end = last < 0 ? -1 : bytes.indexOf('\n', last + 1)
   return end < 0 ? undefined : end + 1
 }
 
-/** The bytes before the payload, and those that came with them; no header where the stream does not begin with one. */
+/** Consumes the header from a stream. `rest` has the extra bytes that were read. `header` is undefined if the stream is not an age file. */
 export async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
   let taken = Buffer.alloc(0)
   while (taken.length < MAX_HEADER) {
@@ -41,7 +43,11 @@ const beginsAsHeader = (bytes: Buffer): boolean => {
   return bytes.subarray(0, length).equals(Buffer.from(INTRO.slice(0, length)))
 }
 
-/** The header of a stored object, without reading the rest. Throws INTEGRITY where it has none. */
+/**
+ * Reads the age header of a stored object without downloading the payload.
+ *
+ * @throws INTEGRITY if the object is not an age file.
+ */
 export async function readHeader(store: Reader, key: string): Promise<Buffer> {
   const stream = await store.get(key)
   try {
@@ -53,7 +59,11 @@ export async function readHeader(store: Reader, key: string): Promise<Buffer> {
   throw new HoldfastError('INTEGRITY', `${key} is not an age file`, { object: key })
 }
 
-/** The file key, or undefined where it is wrapped for none of the identities. Throws INTEGRITY for a header that was altered. */
+/**
+ * Returns the file key, or undefined if no identity can decrypt it. `object` names the file in error messages.
+ *
+ * @throws INTEGRITY if the header's MAC is wrong.
+ */
 export function fileKeyOf(header: Buffer, identities: readonly Identity[], object: string): Buffer | undefined {
   for (const { share, body } of stanzasOf(header)) {
     for (const identity of identities) {
@@ -66,7 +76,11 @@ export function fileKeyOf(header: Buffer, identities: readonly Identity[], objec
   return undefined
 }
 
-/** A header that gives the file key to these recipients and to nobody else. */
+/**
+ * Builds an age header that wraps the file key for exactly these recipients.
+ *
+ * @throws CONFIG_INVALID if a recipient is not an X25519 key.
+ */
 export function headerFor(fileKey: Buffer, recipients: readonly string[]): Buffer {
   const stanzas = recipients.map((recipient) => {
     const bytes = recipientBytes(recipient)
@@ -84,7 +98,7 @@ interface Stanza {
   body: Buffer
 }
 
-/** Those for X25519 recipients. A body of theirs has one line. */
+/** Returns the X25519 stanzas of a header. Their bodies always fit on one line. */
 function stanzasOf(header: Buffer): Stanza[] {
   const found = header.toString('latin1').matchAll(/^-> X25519 ([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})$/gm)
   return [...found].map(([, share = '', body = '']) => ({ share: Buffer.from(share, 'base64'), body: Buffer.from(body, 'base64') }))
@@ -96,7 +110,7 @@ function unwrapped(body: Buffer, key: Buffer): Buffer | undefined {
   try {
     return Buffer.concat([decipher.update(body.subarray(0, FILE_KEY_BYTES)), decipher.final()])
   } catch {
-    // Not for this identity: the format says so by nothing else.
+    // In the age format, a failed decryption is the only sign that a stanza is for another identity.
     return undefined
   }
 }
@@ -108,10 +122,10 @@ const macOf = (fileKey: Buffer, signed: Buffer): Buffer =>
     .update(signed)
     .digest()
 
-/** Where the text ends that the code covers: after `---`. */
+/** Returns the offset just after `---`, where the text covered by the MAC ends. */
 const macAt = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
 
-/** Of another length it is no code, and none that this header has. */
+/** Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead of throwing. */
 function writtenMac(header: Buffer): Buffer {
   const mac = Buffer.from(header.subarray(macAt(header)).toString('latin1').trim(), 'base64')
   return mac.length === 32 ? mac : Buffer.alloc(32)

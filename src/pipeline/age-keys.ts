@@ -5,18 +5,23 @@ import { readKeyFile } from '../config/key-files.ts'
 import { shortRecipient } from '../core/age-recipients.ts'
 import { HoldfastError } from '../core/errors.ts'
 
-/** What precedes the 32 raw bytes of an X25519 key in SubjectPublicKeyInfo and in PKCS#8. */
+/** The DER prefixes of the 32 raw bytes of an X25519 key, in SubjectPublicKeyInfo and in PKCS#8. */
 const SPKI = Buffer.from('302a300506032b656e032100', 'hex')
 const PKCS8 = Buffer.from('302e020100300506032b656e04220420', 'hex')
 
+/** An X25519 private key of age (`AGE-SECRET-KEY-1…`). */
 export interface Identity {
-  /** The recipient that it opens for, as raw bytes. */
+  /** The matching public key as raw bytes. */
   recipient: Buffer
-  /** The secret that both sides of an exchange come to. */
+  /** Computes the Diffie-Hellman shared secret with the other party's public key. */
   agree(share: Buffer): Buffer
 }
 
-/** The raw bytes of an X25519 recipient. Throws CONFIG_INVALID for one of a plugin or of another kind: only age can wrap for those. */
+/**
+ * Decodes an `age1…` recipient to its 32 raw bytes.
+ *
+ * @throws CONFIG_INVALID for plugin recipients and other key types, which only the age program supports.
+ */
 export function recipientBytes(recipient: string): Buffer {
   const bytes = decoded(recipient, 'age')
   if (bytes) return bytes
@@ -27,7 +32,11 @@ export function recipientBytes(recipient: string): Buffer {
   })
 }
 
-/** The X25519 identities of a file; what else stands there, comments and identities of plugins, is passed over. */
+/**
+ * Reads the X25519 identities in a key file, ignoring comments and plugin identities.
+ *
+ * @throws KEY_MISSING if the file has none.
+ */
 export async function identitiesIn(file: string): Promise<Identity[]> {
   const lines = (await readKeyFile('identity', file)).split('\n').map((line) => line.trim())
   const found = lines.flatMap((line) => {
@@ -41,7 +50,6 @@ export async function identitiesIn(file: string): Promise<Identity[]> {
   })
 }
 
-/** A key pair for one exchange. */
 export function ephemeral(): { share: Buffer; agree(recipient: Buffer): Buffer } {
   const { privateKey } = generateKeyPairSync('x25519')
   const { recipient, agree } = identityOf(privateKey)
@@ -51,7 +59,7 @@ export function ephemeral(): { share: Buffer; agree(recipient: Buffer): Buffer }
 function identityOf(key: KeyObject): Identity {
   const recipient = createPublicKey(key).export({ type: 'spki', format: 'der' }).subarray(SPKI.length)
   const publicKey = (raw: Buffer) => createPublicKey({ key: Buffer.concat([SPKI, raw]), format: 'der', type: 'spki' })
-  // OpenSSL refuses a share of low order, whose secret everybody knows.
+  // OpenSSL rejects low-order points, which would give a predictable secret.
   return { recipient, agree: (share) => diffieHellman({ privateKey: key, publicKey: publicKey(share) }) }
 }
 

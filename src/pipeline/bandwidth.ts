@@ -2,14 +2,17 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import { allowSilence } from '../process/watchdog.ts'
 
+/** A limit on bytes per second that several uploads share. */
 export interface Bandwidth {
   /** Resolves when the bytes may be sent. */
   take(bytes: number, signal?: AbortSignal): Promise<void>
 }
 
 /**
- * Each taker waits until what was taken before it has had its time: an even flow without a burst after a pause. The limit
- * is asked anew for each taker; where there is none at that moment, nobody waits.
+ * Creates a limiter that paces callers evenly and allows no burst after an idle period.
+ *
+ * @param limit - Bytes per second. A function is evaluated for every request and may return undefined for no limit.
+ * @param now - A clock in milliseconds.
  */
 export function createBandwidth(limit: number | (() => number | undefined), now: () => number = () => performance.now()): Bandwidth {
   const limitNow = typeof limit === 'number' ? () => limit : limit

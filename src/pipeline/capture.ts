@@ -1,4 +1,4 @@
-/** The way into the repository: the source's programs, zstd and age, chained by the kernel; JavaScript reads the last stream. */
+/** Writes artifacts to a repository: pipes the data through zstd and age using kernel pipes, and uploads the output. */
 import { Readable } from 'node:stream'
 import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../core/errors.ts'
@@ -15,22 +15,26 @@ export interface SinkOptions {
   store: Store
   /** `holdfast/v1/<source>/<id>/data/`. */
   prefix: string
-  /** Later attempts write to keys of their own, so that an earlier one that thaws spoils nothing. */
+  /** Attempt number, from 1. Later attempts use different keys, so that a stale attempt cannot interfere with their objects. */
   attempt: number
-  /** age recipients; none stores without encryption. */
+  /** age recipients. If empty, the data is not encrypted. */
   recipients: readonly string[]
   compressionLevel?: number
   signal?: AbortSignal
   onProgress?(progress: Progress): void
-  /** Shared by all that uploads to this repository. */
+  /** Shared by all uploads to this repository. */
   bandwidth?: Bandwidth
-  /** For tests: the bytes of the first part. */
+  /** Overrides the size of the first upload part, in bytes. */
   firstPartBytes?: number
 }
 
 type Part = Pick<Artifact, 'part' | 'role' | 'required'>
 type Stored = Part & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
 
+/**
+ * Creates a sink that compresses, encrypts and uploads each part below `options.prefix`. A part becomes visible only if all of its programs
+ * succeed.
+ */
 export function createSink(options: SinkOptions): ArtifactSink {
   const encryption = options.recipients.length > 0 ? 'age' : 'none'
   const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
@@ -40,7 +44,7 @@ export function createSink(options: SinkOptions): ArtifactSink {
     const signal = options.signal ? { signal: options.signal } : {}
     const chain = startChain([...stages, ...packing(options, file)], { ...signal, ...(stdin && { stdin }) })
     try {
-      // The chain's stream ends only after every program exited 0: a dump that was killed never completes an upload.
+      // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
       const stored = await uploadStream(options.store, key, chain.stdout, {
         ...signal,
         bandwidth: options.bandwidth,
@@ -73,7 +77,7 @@ export function createSink(options: SinkOptions): ArtifactSink {
       const content: Content = { bytes: 0, hasher: new Blake3Hasher() }
       const stdin = Readable.from(counted(stream, content), { objectMode: false })
       const artifact = await store({ ...part, stages: [], stdin }).catch((error: unknown) => {
-        // What the programs say of an input that broke off is no news.
+        // If the input stream failed, its error is the root cause of the programs' errors.
         throw content.broken instanceof HoldfastError ? content.broken : error
       })
       return { ...artifact, plainBytes: content.bytes, contentBlake3: content.hasher.digest('hex') }
@@ -88,7 +92,7 @@ export function createSink(options: SinkOptions): ArtifactSink {
 interface Content {
   bytes: number
   hasher: Blake3Hasher
-  /** Why the stream ended early. */
+  /** The error that ended the input stream early. */
   broken?: unknown
 }
 
@@ -107,7 +111,7 @@ async function* counted(stream: Readable, content: Content): AsyncGenerator<Buff
   }
 }
 
-/** What follows the source's own programs, or reads the file; the content checksum of zstd's frames is on by default. */
+/** Returns the zstd and age commands. zstd reads `file` if given, and otherwise its standard input. It adds frame checksums by default. */
 function packing({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
   const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }

@@ -1,4 +1,4 @@
-/** The stored bytes of an artifact, whole or not at all: resumed where a connection broke, compared with the manifest. */
+/** Downloads the stored bytes of an artifact, resumes after connection failures, and checks the result against the manifest. */
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -8,18 +8,22 @@ import type { Reader } from '../storage/store.ts'
 
 export interface DownloadOptions {
   signal?: AbortSignal
-  /** How often a broken download goes on before the error is final. */
+  /** Maximum number of times that an interrupted download is resumed; 8 by default. */
   resumes?: number
   onBytes?(bytes: number): void
 }
 
 export interface Download {
   stream: Readable
-  /** Why the stored bytes are not what the manifest says, once that is known. */
+  /** Returns the integrity error, once the download has detected one. */
   problem(): HoldfastError | undefined
 }
 
-/** What the store says of the object is compared first: a missing, cut or exchanged one is refused before a byte is read. */
+/**
+ * Compares an object's size and stored CRC32 with the manifest, without downloading it.
+ *
+ * @throws INTEGRITY if the object is missing or differs.
+ */
 export async function requireStored(store: Reader, artifact: Artifact): Promise<void> {
   const info = await store.head(artifact.key)
   if (!info) throw damaged(artifact, `${artifact.key} is missing from the repository`)
@@ -30,7 +34,10 @@ export async function requireStored(store: Reader, artifact: Artifact): Promise<
     throw damaged(artifact, `${artifact.key} has the checksum ${info.crc32}, but its manifest says ${expected}`)
 }
 
-/** The stream fails instead of ending unless size and BLAKE3 fit, and holds its last bytes back until they do. */
+/**
+ * Streams the stored bytes of an artifact. The last chunk is withheld until the size and BLAKE3 digest match; otherwise the stream fails
+ * with INTEGRITY.
+ */
 export function download(store: Reader, artifact: Artifact, options: DownloadOptions = {}): Download {
   let problem: HoldfastError | undefined
   async function* verified(): AsyncGenerator<Buffer> {
@@ -53,12 +60,12 @@ export function download(store: Reader, artifact: Artifact, options: DownloadOpt
     if (held) yield held
   }
   const stream = Readable.from(verified(), { objectMode: false })
-  // Whoever reads it sees its error; one that comes after the reader has left must not end the worker.
+  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
   stream.on('error', () => {})
   return { stream, problem: () => problem }
 }
 
-/** The object's bytes; a connection that breaks in the middle is opened again at the byte where it stopped. */
+/** Yields the object's bytes and resumes from the current offset after a retryable error. */
 async function* resumed(store: Reader, artifact: Artifact, { signal, resumes = 8 }: DownloadOptions): AsyncGenerator<Buffer> {
   let at = 0
   for (let broken = 0; ; ) {

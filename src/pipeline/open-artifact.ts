@@ -3,21 +3,26 @@ import type { Artifact } from '../core/records.ts'
 import { createSource, type SourceOptions } from './read.ts'
 import { readBack } from './read-back.ts'
 
-/** What is read whole within seconds. */
+/** Artifacts up to this size can be read completely within seconds. */
 const SMALL = 64 * 1024 * 1024
 
 export interface OpenOptions extends SourceOptions {
-  /** Stored bytes up to which it is read whole; 64 MiB by default. */
+  /** Artifacts up to this stored size are read completely; 64 MiB by default. */
   wholeUpTo?: number
 }
 
-/** Throws KEY_WRONG, KEY_MISSING, INTEGRITY or the store's error. */
+/**
+ * Checks that the identity can decrypt an artifact. Reads only the beginning of a large artifact, so the check is always fast.
+ *
+ * @returns How much of the artifact was read.
+ * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.
+ */
 export async function openArtifact(artifact: Artifact, { wholeUpTo = SMALL, ...options }: OpenOptions): Promise<'whole' | 'beginning'> {
   if (artifact.storedBytes <= wholeUpTo) {
     await readBack(options.store, artifact, options)
     return 'whole'
   }
-  // Its key fits, and age has authenticated what it gave; the rest is for a proof.
+  // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
   const stream = await createSource(options).read(artifact)
   for await (const _ of stream) break
   return 'beginning'

@@ -7,7 +7,12 @@ export interface ReadBack {
   plainBytes: number
 }
 
-/** Digest compared, decrypted, decompressed; throws INTEGRITY, KEY_WRONG, KEY_MISSING or the store's error. */
+/**
+ * Downloads, decrypts and decompresses a whole artifact and discards the output, for a verification at depth `read`.
+ *
+ * @returns The stored and uncompressed sizes in bytes.
+ * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
+ */
 export async function readBack(
   store: SourceOptions['store'],
   artifact: Artifact,

@@ -1,4 +1,4 @@
-/** The way out of the repository: download, digest, age, zstd, and what the bytes are for, chained by the kernel. */
+/** Reads artifacts from a repository: downloads them, checks their digest, and pipes them through age and zstd to a consumer. */
 import { constants } from 'node:fs'
 import { access, rename, rm } from 'node:fs/promises'
 import { Readable } from 'node:stream'
@@ -11,25 +11,30 @@ import type { Reader } from '../storage/store.ts'
 import { type Download, download, requireStored } from './download.ts'
 import { type HeadersOf, underOpeningHeader, WRONG_KEY } from './under-header.ts'
 
+/** The store and decryption settings for reading artifacts. */
 export interface SourceOptions {
   store: Reader
-  /** age identity; needed for artifacts that are encrypted. */
+  /** Path of the age identity file. Required for encrypted artifacts. */
   identityFile?: string | undefined
-  /** Where points may have been made readable for other keys than they were stored for. */
+  /** Finds headers added by key rotation. Without it, only the original recipients can decrypt. */
   headersOf?: HeadersOf | undefined
   signal?: AbortSignal
   onBytes?(bytes: number): void
-  /** How often a broken download goes on before the error is final. */
+  /** Maximum number of times that an interrupted download is resumed; 8 by default. */
   resumes?: number
 }
 
+/**
+ * Creates a source that passes the plaintext of an artifact to a command, a file or a stream. Its methods throw INTEGRITY, KEY_WRONG,
+ * KEY_MISSING or a store error.
+ */
 export function createSource(options: SourceOptions): ArtifactSource {
   return {
     async feed(artifact, into) {
       await feedInto(options, artifact, [into])
     },
     async toFile(artifact, path) {
-      // The name is given to a whole file only.
+      // Write to a temporary name, so that `path` never contains a partial file.
       const partial = `${path}.partial`
       try {
         await feedInto(options, artifact, [{ program: 'dd', args: [`of=${partial}`, 'bs=1M', 'iflag=fullblock', 'status=none'] }])
@@ -45,7 +50,7 @@ export function createSource(options: SourceOptions): ArtifactSource {
   }
 }
 
-/** Runs the plain bytes through the commands; gives what the last one printed. Every failure has its cause as its code. */
+/** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
 export async function feedInto(options: SourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
   const opened = await open(options, artifact, into)
   const printed: Buffer[] = []
@@ -72,7 +77,7 @@ async function open(options: SourceOptions, artifact: Artifact, into: Command[])
   }
 }
 
-/** What age is given. */
+/** Returns the input for age, with a rotated header substituted if the identity needs it. */
 async function encrypted({ identityFile, headersOf, signal }: SourceOptions, artifact: Artifact, stream: Readable): Promise<Readable> {
   if (artifact.encryption === 'none' || !identityFile || !headersOf) return stream
   return underOpeningHeader(stream, await headersOf(artifact), { identityFile, ...(signal && { signal }) })
@@ -104,10 +109,13 @@ async function unpacking({ identityFile }: SourceOptions, artifact: Artifact): P
   return [{ program: 'age', args: ['-d', '-i', identityFile] }, ...zstd]
 }
 
-/** A second look at damage costs a second download: only where it is soon done. */
+/** Diagnosing a failure takes a second download, so it is done only for artifacts up to this size. */
 const SOON_READ = 256 * 1024 * 1024
 
-/** The error of a chain, said by its cause: damage first, because damage also looks like a wrong key or a bad dump. */
+/**
+ * Returns the root cause of a pipeline failure. Checks for corruption first, because corruption can also appear as a wrong key or a bad
+ * dump.
+ */
 async function explained(options: SourceOptions, artifact: Artifact, source: Download, error: unknown): Promise<unknown> {
   if (source.problem()) return source.problem()
   if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
@@ -132,14 +140,14 @@ interface StageEnd {
   stderr: string
 }
 
-/** What a program says when the one after it has gone: the kernel connects them by sockets. */
+/** The error of a program whose downstream process has exited. The processes are connected by sockets, hence "connection reset". */
 const CUT_OFF = /broken pipe|connection reset/i
-/** What age says once the key has opened the header. */
+/** age prints this error only after the identity has decrypted the header, so it indicates corruption. */
 const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
 
 /**
- * What age, zstd and dd say, as codes. All of them are heard: when one ends badly its neighbours do too, and which the
- * kernel reports first is chance.
+ * Maps the output of age, zstd and dd to an error code. Inspects all stages, because one failure makes its neighbors fail too, in arbitrary
+ * order.
  */
 function fromPrograms(artifact: Artifact, error: HoldfastError): HoldfastError {
   const stages = (error.details['stages'] ?? []) as StageEnd[]
@@ -149,7 +157,7 @@ function fromPrograms(artifact: Artifact, error: HoldfastError): HoldfastError {
   if (/No space left on device/.test(said))
     return new HoldfastError('SPACE_SHORT', `the disk is full: ${artifact.key} could not be written`, about)
   const unpacking = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
-  // A program that was killed says nothing of the bytes.
+  // A process that was killed from outside does not indicate corruption.
   if (unpacking.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
   const broken = unpacking.find(failedItself)
   return broken
@@ -164,7 +172,7 @@ function failedItself({ ended, stderr }: StageEnd): boolean {
   return /^exited with [1-9]/.test(ended) && !CUT_OFF.test(stderr)
 }
 
-/** Whoever was cut off is not to blame: the last one that ended badly by itself is. */
+/** Returns an error for the last stage that failed for a reason other than a broken pipe. */
 function blameConsumer(stages: StageEnd[], error: HoldfastError): HoldfastError {
   const culprit = stages.findLast(failedItself)
   if (!culprit) return error

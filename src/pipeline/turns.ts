@@ -1,21 +1,24 @@
-/** A concurrency limit. Who has to wait is told for whom, and the more urgent go first. */
+/** A semaphore with priorities that reports the running tasks to the waiting tasks. */
 import { allowSilence, unlessAbandoned } from '../process/watchdog.ts'
+/** Limits how many tasks run concurrently. */
 export interface Turns {
-  /** Runs the body once there is room. An abort ends the waiting. */
+  /** Runs `body` once a slot is free. Aborting the signal cancels the wait. */
   run<T>(body: () => Promise<T>, options?: TurnOptions): Promise<T>
 }
 
+/** Options for one task that waits for a semaphore slot. */
 export interface TurnOptions {
   signal?: AbortSignal
-  /** What the others are told that they wait for. */
+  /** The task name that is reported to waiting tasks. */
   name?: string
-  /** As Temporal counts: 1 is the most urgent, 5 the least. Equal ones go in the order in which they came. */
+  /** From 1 (highest) to 5 (lowest), as in Temporal. Tasks of equal priority run in arrival order. */
   priority?: number
-  /** Called with the names of those who have a turn, at first and whenever they change. */
+  /** Called with the names of the running tasks when this task starts to wait, and again as tasks arrive or finish. */
   onWait?(behind: string[]): void
 }
 
 const URGENT = 1
+/** The default task priority. */
 export const NORMAL = 3
 
 interface Turn extends Required<Pick<TurnOptions, 'name' | 'priority'>> {
@@ -23,7 +26,10 @@ interface Turn extends Required<Pick<TurnOptions, 'name' | 'priority'>> {
   enter(): void
 }
 
-/** `most` run at once, and `forUrgent` more where these are urgent: a restore does not wait for the end of a long backup. */
+/**
+ * Creates a semaphore with `limit` slots, plus `urgentSlots` that only tasks of priority 1 may use, so that a restore does not wait for a
+ * long backup.
+ */
 export function createTurns(most: number, forUrgent = 0): Turns {
   const running: Turn[] = []
   const waiting: Turn[] = []

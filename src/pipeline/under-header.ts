@@ -1,4 +1,4 @@
-/** An artifact whose keys were rotated: read under the header that this worker's identity opens, its own or a later one. */
+/** Replaces an artifact's age header with a header from a key rotation if the worker's identity cannot decrypt the original. */
 import { Readable } from 'node:stream'
 import { isUnsound } from '../core/errors.ts'
 import type { Artifact } from '../core/records.ts'
@@ -6,12 +6,12 @@ import { run } from '../process/run.ts'
 import { takeHeader } from './age-header.ts'
 
 /**
- * What reads the header that each rotation has left for an artifact, newest first; none where its keys never were
- * rotated. A rotation that left none for this artifact answers undefined.
+ * Returns one lazy header loader per key rotation of the artifact's recovery point, newest first. A loader returns undefined if its
+ * rotation has no header for the artifact.
  */
 export type HeadersOf = (artifact: Pick<Artifact, 'key'>) => Promise<readonly (() => Promise<string | undefined>)[]>
 
-/** What age says where an identity is not that of any recipient, or is none at all. */
+/** Matches the errors that age prints for an identity that is malformed or matches no recipient. */
 export const WRONG_KEY =
   /no identity matched|unknown identity type|malformed secret key|failed to read ".*": error at line|age: error: reading "/
 
@@ -20,7 +20,10 @@ interface Opening {
   signal?: AbortSignal
 }
 
-/** The same payload under a header that the identity opens; under its own where none does, so that age says what it lacks. */
+/**
+ * Returns the payload with a header that the identity can decrypt. If none matches, it keeps the original header so that age reports the
+ * error.
+ */
 export async function underOpeningHeader(
   stream: Readable,
   later: Awaited<ReturnType<HeadersOf>>,
@@ -32,14 +35,14 @@ export async function underOpeningHeader(
   const opens = (header: Buffer) => isOpenedBy(identityFile, header, signal)
   const header = own && ((await opens(own)) ? own : ((await laterOne(later, opens)) ?? own))
   const joined = Readable.from(together([header ?? Buffer.alloc(0), rest], chunks), { objectMode: false })
-  // Whoever reads it sees its error; one that comes after the reader has left must not end the worker.
+  // Consumers still receive errors. This handler keeps an error from crashing the worker after the consumer has stopped reading.
   joined.on('error', () => {})
   return joined
 }
 
 /**
- * A note that cannot be trusted keeps nobody from a point that a trusted one opens: whoever can write to the repository
- * could plant one. Only where nothing else opens it, it is said what is wrong with that note.
+ * Returns the first rotated header that the identity can decrypt. An invalid annotation throws only if no valid header matches. Otherwise,
+ * anyone with write access could block a restore by adding one.
  */
 async function laterOne(later: Awaited<ReturnType<HeadersOf>>, opens: (header: Buffer) => Promise<boolean>): Promise<Buffer | undefined> {
   let problem: unknown
@@ -56,7 +59,10 @@ async function laterOne(later: Awaited<ReturnType<HeadersOf>>, opens: (header: B
   return undefined
 }
 
-/** Asked of age itself, which knows every kind of identity: given a header only, it fails later than on a key that does not fit. */
+/**
+ * Tests the header with the age program, which supports every identity type. age always fails without a payload, but a wrong key causes a
+ * distinct error.
+ */
 async function isOpenedBy(identityFile: string, header: Buffer, signal: AbortSignal | undefined): Promise<boolean> {
   const { stderr } = await run(
     { program: 'age', args: ['-d', '-i', identityFile], stdin: header },

@@ -1,4 +1,4 @@
-/** Stores a stream of unknown length: digested on its way, in parts of our own making, visible only after its last byte. */
+/** Uploads a stream of unknown length in parts, with bounded memory and an optional bandwidth limit. */
 import type { Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -10,9 +10,9 @@ import { partBytes, partsInFlight } from './parts.ts'
 export interface UploadOptions {
   signal?: AbortSignal
   bandwidth?: Bandwidth | undefined
-  /** Called after each part that the store has. */
+  /** Called with the running totals after each part is stored. */
   onStored?(stored: { bytes: number; parts: number }): void
-  /** Bytes of the first part; 8 MiB unless a test wants many parts of little. */
+  /** Size of the first part in bytes; 8 MiB by default. */
   firstPartBytes?: number
 }
 
@@ -24,8 +24,11 @@ export interface Stored {
 }
 
 /**
- * Reads the stream to its end and stores it at the key. An error of the stream, of the store or an abort leaves no
- * object and no upload, and destroys the stream. STORE_CONFLICT where an object stands at the key.
+ * Stores a stream at the key. The object becomes visible only after its last byte. On an error or abort, the stream is destroyed and the
+ * upload is aborted.
+ *
+ * @returns The size in bytes, the BLAKE3 digest in hex, the CRC32 in base64, and the store's own CRC32 if it keeps one.
+ * @throws STORE_CONFLICT if an object already exists at the key.
  */
 export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}): Promise<Stored> {
   const sender = createSender(store, key, options)
@@ -72,7 +75,7 @@ function createSender(store: Store, key: string, options: UploadOptions): Sender
 
   const sizeOf = (part: number) => partBytes(part, store.minPartBytes, options.firstPartBytes)
 
-  // Outside of Node's own pool, and used again: the garbage collector would let them pile up.
+  // Allocate outside Node's buffer pool and reuse the buffers, because the garbage collector frees them too slowly.
   const bufferFor = (part: number): Buffer => {
     const bytes = sizeOf(part)
     if (spare[0] && spare[0].length !== bytes) spare.length = 0
@@ -108,7 +111,7 @@ function createSender(store: Store, key: string, options: UploadOptions): Sender
   return {
     async write(chunk) {
       for (let at = 0; at < chunk.length; ) {
-        // Only now is it known that more follows: a stream that fits in one part is stored by one request.
+        // Flush a full buffer only when more data follows, so that a stream that fits in one part needs only one request.
         if (buffer && filled === buffer.length) await flush()
         buffer ??= bufferFor(number)
         const taken = Math.min(chunk.length - at, buffer.length - filled)

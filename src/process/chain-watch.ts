@@ -11,13 +11,13 @@ import { drained, type Output } from './output.ts'
 export interface Stage extends Launched {
   stderr: Output
   ended?: { exit: Exit; at: number }
-  /** It still ran when the chain was stopped: how it ended then blames nobody. */
+  /** True if the program was still running when the chain was stopped. Its exit status is then not the cause of the failure. */
   stopped?: boolean
 }
 
 export interface Watched {
   stages: Stage[]
-  /** The chain as one line, for messages. */
+  /** The whole pipeline as one line, for messages. */
   whole: string
   stdout: PassThrough
   stop(): Promise<void>
@@ -26,10 +26,10 @@ export interface Watched {
   accept?: readonly number[]
 }
 
-/** Long enough to see the ends of programs that died of the same cause, on a busy machine too, before the others are stopped. */
+/** After a failure, how long to wait for other programs that fail for the same cause before stopping them. It allows for a busy machine. */
 const SAME_CAUSE_MS = 500
 
-/** Resolves once every program exited 0, all input was taken and all output is handed on; else rejects, with none left. */
+/** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
 export async function superviseChain(chain: Watched): Promise<void> {
   const { stages, stdout, signal } = chain
   let abort = () => {}
@@ -55,7 +55,7 @@ async function exitedWell(stage: Stage, { accept = [0] }: Watched): Promise<void
   if (code === null || !accept.includes(code)) throw new StageEnded()
 }
 
-/** Says only that some program ended badly: which is to blame is seen when all have ended. */
+/** Signals that a program failed. The root cause is determined after all programs have exited. */
 class StageEnded extends Error {}
 
 async function endBadly(chain: Watched, error: unknown): Promise<Error> {
@@ -79,8 +79,9 @@ async function othersEnd(stages: Stage[]): Promise<void> {
 }
 
 /**
- * The first that failed by itself, and not because the one that read from it was gone. A program may close its output
- * before it ends, and the next one then fails for want of input and ends earlier: who said why comes first in the chain's order.
+ * Returns the error of the program that caused the failure, ignoring programs that only lost their reader.
+ * Exit order is unreliable: a program may close its output before it exits, so that the next one fails earlier. The first failed program in
+ * pipeline order with output on stderr is therefore preferred.
  */
 function blame(stages: Stage[]): HoldfastError {
   const inOrder = failed(stages).sort((a, b) => a.ended.at - b.ended.at)
@@ -95,7 +96,7 @@ function blame(stages: Stage[]): HoldfastError {
   return processFailed({ command: culprit.command, exit: culprit.ended.exit, stderr: culprit.stderr.text() }, { stages: all })
 }
 
-// Node's pipes are sockets: a writer whose reader died with bytes unread sees a reset, else SIGPIPE or EPIPE.
+// Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE otherwise.
 function lostItsReader({ ended, stderr }: EndedStage): boolean {
   return ended.exit.signal === 'SIGPIPE' || /broken pipe|connection reset by peer/i.test(stderr.text())
 }
@@ -108,7 +109,7 @@ function failed(stages: Stage[]): EndedStage[] {
   return stages.filter((stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0)
 }
 
-/** The first program closed its input before all was given; if it exited 0 nevertheless, that is a failure of its own. */
+/** The first program closed its stdin before the input ended. This is a failure even if the program exited with 0. */
 class InputRefused extends Error {
   asFailure(stages: Stage[]): HoldfastError {
     const first = stages[0]
@@ -139,14 +140,14 @@ async function feed({ stages, stdin, whole }: Watched): Promise<void> {
   try {
     await pipeline(stdin, into)
   } catch (error) {
-    // Node closes the input of a program that has ended, without an error.
+    // Node closes the stdin of an exited program without emitting an error.
     const exited = first.child.exitCode !== null || first.child.signalCode !== null
     if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused('', { cause: error })
     throw new HoldfastError('PROCESS_FAILED', `the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
   }
 }
 
-// Its end is withheld until it is known that all went well.
+// Does not end `stdout`: `superviseChain` does so after all programs have succeeded.
 async function forward({ stages, stdout, whole }: Watched): Promise<void> {
   const from = stages.at(-1)?.child.stdout
   if (!from) return

@@ -1,6 +1,7 @@
 /**
- * Programs chained by the kernel: no byte between them passes through JavaScript. What the last one prints ends well
- * only if every one of them exited 0, so that a truncated stream is never taken for a whole one.
+ * Runs programs as a pipeline, like `a | b` in a shell. Data between the programs does not pass through JavaScript.
+ *
+ * The output stream ends normally only if every program succeeds, so truncated output is never mistaken for complete output.
  */
 import { PassThrough, type Readable } from 'node:stream'
 import { type Command, describe } from './command.ts'
@@ -12,37 +13,43 @@ import { programOf } from './find.ts'
 import { terminate } from './terminate.ts'
 
 export interface ChainOptions {
-  /** Given to the first program; an error of it fails the chain. Without one the first command's own `stdin`, if any. */
+  /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
   stdin?: Readable
   signal?: AbortSignal
-  /** How long the programs may take to end by themselves when they are stopped; 10 s by default. */
+  /** Time between SIGTERM and SIGKILL when the chain is stopped. The default is 10 s. */
   graceMs?: number
-  /** Exit codes that are no failure; only 0 by default. What they mean is for the caller to judge, by `ended`. */
+  /** Exit codes that count as success; the default is `[0]`. Use `Chain.ended` to read the actual codes. */
   accept?: readonly number[]
 }
 
-/** How a program of a chain ended, and the last that it said. */
+/** The exit code of one program in a chain, and the end of its stderr. */
 export interface ChainEnd {
   exitCode: number | null
   stderr: string
-  /** True where it said more than what is kept. */
+  /** True if the beginning of stderr was dropped. */
   truncated: boolean
 }
 
+/** A running pipeline of programs. */
 export interface Chain {
-  /** What the last program prints. Ends only after all exited 0; else it fails with the error of `done`. */
+  /** The output of the last program. It ends after all programs have succeeded, or fails with the error of `done`. */
   stdout: Readable
-  /** Rejects naming the program that failed, once all are gone. Needs stdout to be read. */
+  /** Settles after all programs have exited. On failure, the error names the program that caused it. `stdout` must be consumed. */
   done: Promise<void>
-  /** Stops all of them with their children; resolves when none is left. */
+  /** Stops all programs and their children, and resolves when they have exited. */
   stop(): Promise<void>
-  /** One for each program; whole once stdout has ended. */
+  /** Returns one entry per program. The entries are final once `stdout` has ended. */
   ended(): ChainEnd[]
 }
 
 const STDERR_BYTES = 64 * 1024
 
-/** Starts the programs; throws TOOL_MISSING before any is started where one is not installed. */
+/**
+ * Starts the programs, with each stdout connected to the next stdin.
+ *
+ * @throws TOOL_MISSING if a program is not installed. No program is started in that case.
+ * @throws CANCELLED if the signal is already aborted.
+ */
 export function startChain(commands: Command[], options: ChainOptions = {}): Chain {
   const whole = commands.map(describe).join(' | ')
   if (options.signal?.aborted) throw cancelled(whole, options.signal)
@@ -54,7 +61,7 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
   }
   const { stdin, signal, accept } = options
   const done = superviseChain({ stages, whole, stdout, stop, stdin, signal, accept })
-  // Whoever reads sees the error on the stream, or awaits `done`; the other of the two must not end the worker.
+  // A caller handles the error on either the stream or `done`. The other must not crash the worker as an unhandled error.
   stdout.on('error', () => {})
   done.catch(() => {})
   const ended = () =>
@@ -62,7 +69,10 @@ export function startChain(commands: Command[], options: ChainOptions = {}): Cha
   return { stdout, done, stop, ended }
 }
 
-/** All in one tick, and the parent's copy of each pipe closed at once: else bytes are lost, or a writer outlives its reader. */
+/**
+ * Starts all programs in the same tick and closes the parent's end of each pipe at once. Otherwise bytes could be lost, or a writer could
+ * outlive its reader.
+ */
 function startAll(commands: Command[], hasInput: boolean): Stage[] {
   const stages: Stage[] = []
   try {

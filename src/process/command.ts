@@ -1,20 +1,21 @@
-/** A program to start, as data: built first, shown in logs, run by run.ts, chain.ts or daemon.ts. */
+/** Describes a program to run, and locates its executable. */
 import { shortRecipient } from '../core/age-recipients.ts'
 
+/** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
   program: string
-  /** Never holds a secret: arguments can be read by every user of the machine. */
+  /** Must not contain secrets, because every user of the machine can read the arguments of a process. */
   args: readonly string[]
-  /** Added to the worker's own environment; may hold secrets. */
+  /** Added to the worker's environment. May contain secrets. */
   env?: Readonly<Record<string, string>>
   cwd?: string
-  /** Operating system user to run as, when the worker is root. Ignored otherwise. */
+  /** The operating system user to run as. Ignored unless the worker is root. */
   user?: string | undefined
-  /** Given on standard input, then closed. */
+  /** Written to stdin, which is then closed. */
   stdin?: string | Buffer
 }
 
-/** The command as one line for messages; environment and input are left out. */
+/** Formats a command as one line for messages, without its environment and input. */
 export function describe(command: Command): string {
   return [command.program, ...command.args.map((word) => (word.startsWith('age1') ? shortRecipient(word) : word))]
     .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word)))

@@ -1,4 +1,4 @@
-/** Node compiles each file anew for each command, which takes longer than most commands: what it has compiled is kept. */
+/** Enables Node's compile cache, because compiling the sources takes longer than most commands. */
 import { enableCompileCache } from 'node:module'
 import { join } from 'node:path'
 import type { Command } from './command.ts'
@@ -8,13 +8,16 @@ export function keepCompiled(env = process.env): void {
   if (folder) enableCompileCache(folder)
 }
 
-/** Runs one of Holdfast's own programs, as the same user. */
+/** Returns the command that runs one of Holdfast's own Node programs with the compile cache. */
 export function nodeCommand(program: string, args: readonly string[] = []): Command {
   const folder = cacheFolder(process.env)
   return { program: process.execPath, args: [program, ...args], ...(folder && { env: { NODE_COMPILE_CACHE: folder } }) }
 }
 
-/** In the user's own folder: whoever could write there could have the command run anything. None where Node was given one. */
+/**
+ * Returns the cache directory, or undefined if NODE_COMPILE_CACHE is already set. It belongs to the user, because write access to it allows
+ * running arbitrary code.
+ */
 function cacheFolder({ HOLDFAST_CACHE, HOME, NODE_COMPILE_CACHE }: NodeJS.ProcessEnv): string | undefined {
   const cache = HOLDFAST_CACHE || (HOME && join(HOME, '.cache/holdfast'))
   return cache && !NODE_COMPILE_CACHE ? join(cache, 'compiled') : undefined

@@ -7,26 +7,29 @@ import { launch } from './launch.ts'
 import { type TerminateOptions, terminate } from './terminate.ts'
 
 export interface DaemonOptions {
-  /** What it prints is appended here; the folder exists. */
+  /** The file to which stdout and stderr are appended. Its directory must exist. */
   logFile: string
-  /** Stops it when aborted. */
+  /** Stops the program when aborted. */
   signal?: AbortSignal
 }
 
+/** A program that runs in the background until it is stopped. */
 export interface Daemon {
   pid: number
-  /** The exit code, or null where a signal ended it. Never rejects. */
+  /** Resolves with the exit code, or with null if a signal ended the program. Never rejects. */
   exited: Promise<number | null>
-  /** Resolves once it and its children are gone; may be called twice. */
+  /** Stops the program and its children, and resolves when they have exited. It is idempotent. */
   stop(options?: TerminateOptions): Promise<void>
 }
 
-/** Resolves once it is started, which is not yet ready: wait for that with `until`. It dies with the worker. */
+/**
+ * Starts a server without waiting for it to be ready; use `until` for that. If it is started from the main thread, it ends with the worker.
+ */
 export async function startDaemon(command: Command, { logFile, signal }: DaemonOptions): Promise<Daemon> {
   if (signal?.aborted) throw cancelled(describe(command), signal)
   const log = openSync(logFile, 'a', 0o640)
   try {
-    // The kernel's tie is to the starting thread: from a short-lived one it would end the server too early.
+    // The parent-death signal is bound to the starting thread. A short-lived thread would end the server too early.
     const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', log, log], { tied: isMainThread, isServer: true })
     launched.child.stdin?.on('error', () => {})
     launched.child.stdin?.end(command.stdin)

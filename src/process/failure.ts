@@ -17,7 +17,7 @@ export function howItEnded({ code, signal }: Exit): string {
   return code === null ? 'could not be started' : `exited with ${code}`
 }
 
-/** The last lines of what a program printed on stderr, without the secrets it was given. */
+/** Returns the last lines of stderr, with the secrets from the command's environment masked. */
 export function tailOf(stderr: string, command: Command): string {
   const tail = masked(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES).join('\n')
   return tail.length > TAIL_CHARS ? `…${tail.slice(-TAIL_CHARS)}` : tail
@@ -36,7 +36,7 @@ export function cancelled(what: string, signal: AbortSignal | undefined): Holdfa
   return new HoldfastError('CANCELLED', `${what} was cancelled`, { object: what, cause: signal?.reason })
 }
 
-// Programs may repeat a secret of their environment, as in an error about a bad connection string.
+// A program may print a secret from its environment, for example in an error about a connection string.
 function masked(text: string, command: Command): string {
   let result = text
   for (const [name, value] of Object.entries(command.env ?? {})) {

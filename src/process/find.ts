@@ -6,13 +6,17 @@ import type { Command } from './command.ts'
 
 type Named = Pick<Command, 'program' | 'env' | 'cwd'>
 
-/** Absolute path of the command's program, where there is one. */
+/** Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on PATH. */
 export function findProgram({ program, env, cwd }: Named): string | undefined {
   const places = program.includes('/') ? [resolve(cwd ?? '.', program)] : onPath(program, env?.PATH ?? process.env.PATH)
   return places.find(isProgram)
 }
 
-/** The same; throws TOOL_MISSING where there is none. */
+/**
+ * Returns the path of the command's executable. Resolving it before the start distinguishes a missing program from exit code 127.
+ *
+ * @throws TOOL_MISSING if it is not found or not executable.
+ */
 export function programOf(command: Named): string {
   const { program } = command
   const path = findProgram(command)

@@ -1,7 +1,7 @@
 /** Process groups: a program and all it started that did not leave it on purpose. */
 import { readdirSync, readFileSync } from 'node:fs'
 
-/** Whether a member of the process group runs. Ended ones that nobody collects, as in a container without init, do not count. */
+/** True if the process group has a running member. Zombies, which accumulate in a container without init, do not count. */
 export function groupAlive(group: number): boolean {
   if (!groupExists(group)) return false
   if (process.platform !== 'linux') return true
@@ -21,7 +21,7 @@ function groupExists(group: number): boolean {
 /** Returns the state letter of the process, or undefined if it is in another group or cannot be read. */
 function memberState(pid: string, group: number): string | undefined {
   try {
-    // The name, in brackets, may itself hold spaces and brackets.
+    // The process name, in parentheses, may itself contain spaces and parentheses.
     const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
     const [state, , processGroup] = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
     return Number(processGroup) === group ? state : undefined

@@ -1,4 +1,4 @@
-/** Processes by the folder that they work in: what still runs on a data directory, whatever its pid file says. */
+/** Finds and stops processes by their working directory or by a marker in their environment, even if their parent has exited. */
 import { readFile, readlink, realpath, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -7,6 +7,7 @@ import { ifMissing } from '../storage/missing.ts'
 import { DENIED, listPids, readAsOwners, readOwner, readProc, readStatus } from './proc.ts'
 import { until } from './wait.ts'
 
+/** A process that was found by its working directory. */
 export interface FolderProcess {
   pid: number
   cwd: string
@@ -71,9 +72,9 @@ async function selectInside(root: string, directories: Map<number, string>): Pro
 }
 
 /**
- * Returns an unreadable process that may be a server of the folder. Every machine has unreadable processes, such as sshd, so only
- * those of the folder's owner count. All of them count if the worker cannot act as that user. Otherwise a process counts if its
- * command line or PostgreSQL's pid file connects it with the folder.
+ * Returns an unreadable process that may be a server of the folder. Every machine has unreadable processes, such as sshd, so only the
+ * processes of the folder's owner count. All of them count if the worker cannot act as that user. Otherwise a process counts if its command
+ * line or PostgreSQL's pid file connects it with the folder.
  */
 async function findHiddenServer(root: string, denied: number[], readableUids: number[]): Promise<number | undefined> {
   const folder = await stat(root).catch(ifMissing(undefined))
@@ -103,7 +104,7 @@ async function hasArgumentIn(root: string, pid: number): Promise<boolean> {
   return typeof line === 'string' && ['\0', '/', ' '].some((end) => line.includes(`${root}${end}`))
 }
 
-/** Sends the signal; a process that has gone meanwhile is no error. */
+/** Sends a signal to each process, and ignores processes that have already exited. */
 export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Signals): void {
   for (const { pid } of processes) {
     try {
@@ -114,7 +115,12 @@ export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Si
   }
 }
 
-/** Stops everything that works in the folder, asking first: resolves when nothing does. */
+/**
+ * Stops all processes whose working directory is in the folder: with SIGTERM, and with SIGKILL after `graceMs`.
+ *
+ * @throws PROCESS_HIDDEN if a possible server of this folder cannot be inspected.
+ * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
+ */
 export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<void> {
   signalAll(await processesIn(folder), 'SIGTERM')
   const gone = async () => (await processesIn(folder)).length === 0

@@ -1,4 +1,4 @@
-/** Starts one program, in a process group of its own that dies with the worker. Everything else here builds on it. */
+/** Starts a program in its own process group, optionally as another user, and terminates that group. */
 import { type ChildProcess, type StdioOptions, spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { basename } from 'node:path'
@@ -21,22 +21,26 @@ export interface Exit {
 export interface Launched {
   command: Command
   child: ChildProcess
-  /** Also the id of its process group. */
+  /** Also the ID of its process group. */
   pid: number
-  /** How it ended; never rejects. */
+  /** Resolves when the program exits. Never rejects. */
   exited: Promise<Exit>
-  /** True once it has ended and had left nobody in its group: the number may since belong to strangers. */
+  /**
+   * True if the program has exited and its group was empty at that time. The ID may have been reused since, so it must not be signalled.
+   */
   allGone(): boolean
 }
 
 /**
- * `tied`: the kernel sends TERM to it when the thread that started it ends, even by SIGKILL. Without it a dump that
+ * Spawns a program and registers it with the progress watchdog.
+ *
+ * With `tied`, the kernel sends it SIGTERM when the starting thread ends, even if the worker is killed with SIGKILL. Otherwise a dump that
  * waits for a table lock would outlive its worker.
  */
 export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): Launched {
   const user = userToBecome(command.user)
   const [program, ...args] = wrapped(command, user, tied)
-  // A worker's folder may be closed to the other user; programs that look where they are complain.
+  // The other user may not have access to the worker's working directory, which makes some programs print errors.
   const cwd = command.cwd ?? (user ? '/' : undefined)
   if (cwd && !existsSync(cwd))
     throw new HoldfastError('PROCESS_FAILED', `Cannot run ${describe(command)}: its working folder ${cwd} does not exist`, {
@@ -45,7 +49,7 @@ export function launch(command: Command, stdio: StdioOptions, { tied = true, isS
       details: { isDataAtFault: false },
     })
   const child = spawn(program, args, { cwd, env: environment(command, user), stdio, detached: true })
-  // Where the kernel refuses to start it, the reason comes later, as an event.
+  // If the kernel refuses to start the program, the reason arrives later as an `error` event.
   let gone = false
   const exited = new Promise<Exit>((done) => {
     child.once('exit', (code, signal) => {
@@ -81,7 +85,7 @@ function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boo
   })
 }
 
-// After the change of user, else the kernel would forget the tie.
+// setpriv sets the parent-death signal after it changes the user, because a change of user clears that signal.
 function wrapped(command: Command, user: OsUser | undefined, tied: boolean): [string, ...string[]] {
   const program = programOf(command)
   if (process.platform !== 'linux' || !(user || tied)) return [program, ...command.args]

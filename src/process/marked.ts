@@ -3,16 +3,20 @@ import { readFile } from 'node:fs/promises'
 import { DENIED, listPids, readAsOwners, readProc } from './proc.ts'
 import { until } from './wait.ts'
 
-/** Given to a command as its environment. */
+/** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
 export const markOf = (mark: string): Record<string, string> => ({ HOLDFAST_MARK: mark })
 
-/** Resolves once none that carries the mark runs: asked first, forced after a while. */
+/**
+ * Stops all processes with the marker: with SIGTERM, and with SIGKILL after `graceMs`.
+ *
+ * @throws PROCESS_TIMEOUT if a process is still running 30 s after SIGKILL.
+ */
 export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
   await signalMarked(mark, 'SIGTERM')
   const gone = async () => (await markedPids(mark)).length === 0
   const waiting = { timeoutMs: graceMs, everyMs: 50, what: `the processes of ${mark} to end` }
   await until(gone, waiting).catch(async () => {
-    // Each time anew: one may have started another between the look and the signal.
+    // Signal on every poll, because a process may fork between the scan and the signal.
     const forced = async () => {
       await signalMarked(mark, 'SIGKILL')
       return gone()
@@ -31,7 +35,7 @@ async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void>
   }
 }
 
-/** One that has ended and that nobody collects has no environment any more. */
+/** Zombies have no environment, so they are not listed. */
 async function markedPids(mark: string): Promise<number[]> {
   const wanted = `HOLDFAST_MARK=${mark}`
   const found: number[] = []

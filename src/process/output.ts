@@ -1,4 +1,8 @@
-/** What a program prints, kept within bounds and always read to its end: a full pipe would stop the program. */
+/**
+ * Captures a bounded amount of a program's output, and builds the errors for failed programs.
+ *
+ * Output is always read to its end, because a full pipe would block the program. Errors never include the environment or input.
+ */
 import type { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -8,7 +12,7 @@ export interface Output {
   truncated(): boolean
 }
 
-/** Keeps the beginning; what is cut is marked. */
+/** Keeps the first `maxBytes` of a stream. The text notes any truncation. */
 export function keepHead(stream: Readable, maxBytes: number): Output {
   const chunks: Buffer[] = []
   let seen = 0
@@ -21,7 +25,7 @@ export function keepHead(stream: Readable, maxBytes: number): Output {
   return { text, truncated }
 }
 
-/** Keeps the end, where programs say why they failed; what is cut is marked. */
+/** Keeps the last `maxBytes` of a stream, where programs report why they failed. The text notes any truncation. */
 export function keepTail(stream: Readable, maxBytes: number): Output {
   let kept: Buffer[] = []
   let size = 0
@@ -44,8 +48,8 @@ export function keepTail(stream: Readable, maxBytes: number): Output {
 const DRAIN_MS = 2_000
 
 /**
- * Resolves once the streams of a program that has ended are read to their end. A server that it left running may hold
- * them open for ever: then what has come within two seconds is all.
+ * Waits until the output streams of an exited program have ended, then destroys them. It waits at most two seconds, because a server that
+ * the program started may keep them open.
  */
 export async function drained(...streams: (Readable | null)[]): Promise<void> {
   const open = streams.filter((stream) => stream !== null)

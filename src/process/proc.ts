@@ -1,8 +1,8 @@
 /**
- * Reads /proc without taking "permission denied" for "no such process".
+ * Reads the status and resource usage of processes from /proc. `readProc` distinguishes "permission denied" from "no such process".
  *
- * Root needs CAP_SYS_PTRACE to read `cwd`, `fd`, `fdinfo` and `environ` of another user's process, and containers drop that
- * capability by default. The owner of the process does not need it, so root repeats a denied read as the owner.
+ * Root needs CAP_SYS_PTRACE to read `cwd`, `fd`, `fdinfo` and `environ` of another user's process, and containers drop that capability by
+ * default. The owner of the process does not need it, so root repeats a denied read as the owner.
  *
  * @see https://man7.org/linux/man-pages/man2/ptrace.2.html, "Ptrace access mode checking"
  */
@@ -15,6 +15,7 @@ export const DENIED = Symbol('denied')
 
 const OWNER_READ_TIMEOUT_MS = 30_000
 
+/** Returns the IDs of all processes that are visible in /proc. */
 export async function listPids(): Promise<number[]> {
   return (await readdir('/proc')).filter((entry) => /^\d+$/.test(entry)).map(Number)
 }

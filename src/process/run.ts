@@ -1,4 +1,4 @@
-/** One program, run to its end, with its output. */
+/** Runs a single program: to completion with `run`, or in the background with `startDaemon`. */
 import { HoldfastError } from '../core/errors.ts'
 import { type Command, describe } from './command.ts'
 import { cancelled, processFailed, tailOf } from './failure.ts'
@@ -7,33 +7,40 @@ import { drained, keepHead, keepTail, type Output } from './output.ts'
 import { terminate } from './terminate.ts'
 import { allowSilence } from './watchdog.ts'
 
+/** Options of `run`. */
 export interface RunOptions {
   signal?: AbortSignal
-  /** Within this limit the program may be silent: the progress watchdog does not end it, unless `mustProgress` is set. */
+  /** Time limit of the program. While it applies, the progress watchdog is suspended, unless `mustProgress` is set. */
   timeoutMs?: number
   mustProgress?: boolean
-  /** Exit codes that are no failure; only 0 by default. */
+  /** Exit codes that count as success. The default is `[0]`. */
   accept?: number[]
-  /** Kept of each of stdout (its beginning) and stderr (its end); the rest is read and marked as cut. 16 MiB by default. */
+  /** How many bytes to keep from the beginning of stdout and from the end of stderr. The default is 16 MiB each. */
   maxOutputBytes?: number
-  /** How long it may take to end by itself when it is stopped; 10 s by default. */
+  /** Time between SIGTERM and SIGKILL when the program is stopped. The default is 10 s. */
   graceMs?: number
 }
 
+/** The exit code and output of a program. */
 export interface RunResult {
   exitCode: number
   stdout: string
   stderr: string
   durationMs: number
-  /** True where stdout or stderr was longer than what is kept. */
+  /** True if stdout or stderr exceeded `maxOutputBytes`. */
   truncated: boolean
 }
 
 const MAX_OUTPUT = 16 * 1024 * 1024
 
 /**
- * Runs the command. Throws TOOL_MISSING, PROCESS_FAILED (an exit code that is not accepted), PROCESS_TIMEOUT or
- * CANCELLED; the last two only once the program and its children are gone.
+ * Runs a program to completion and returns its output. After a timeout or cancellation, it stops the program's process group before it
+ * throws.
+ *
+ * @throws TOOL_MISSING if the program is not installed.
+ * @throws PROCESS_FAILED if it cannot start, is killed, or exits with a code that is not accepted.
+ * @throws PROCESS_TIMEOUT if it runs longer than `timeoutMs`.
+ * @throws CANCELLED if the signal is aborted.
  */
 export async function run(command: Command, options: RunOptions = {}): Promise<RunResult> {
   if (options.signal?.aborted) throw cancelled(describe(command), options.signal)
@@ -55,7 +62,7 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
 }
 
 function collect({ child, command }: Launched, maxBytes: number): { stdout: Output; stderr: Output } {
-  // A program that does not read its input is judged by its exit code.
+  // Ignore write errors. If a program does not read its input, its exit code decides.
   child.stdin?.on('error', () => {})
   child.stdin?.end(command.stdin)
   if (!child.stdout || !child.stderr) throw new Error('a program is run with pipes for its output')

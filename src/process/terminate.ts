@@ -6,17 +6,18 @@ import type { Launched } from './launch.ts'
 import { until } from './wait.ts'
 
 export interface TerminateOptions {
-  /** How long it may take to end by itself; 10 s by default. */
+  /** Time between the first signal and SIGKILL. The default is 10 s. */
   graceMs?: number
-  /** What it is asked with; SIGTERM by default. */
+  /** The first signal. The default is SIGTERM. */
   signal?: NodeJS.Signals
 }
 
 const FORCED_MS = 10_000
 
 /**
- * Resolves once the program and every member of its process group are gone. May be called twice, and on a program that
- * has ended: what it left behind in its group is stopped too.
+ * Stops a program and all members of its process group, even if the program itself has already exited. It is idempotent.
+ *
+ * @throws PROCESS_TIMEOUT if a member is still running 10 s after SIGKILL.
  */
 export async function terminate(launched: Launched, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
   const { pid, command } = launched

@@ -19,8 +19,8 @@ const MS_PER_TICK = 10
 const BUSY = { cpuShare: 0.03, bytesPerSecond: 64 * 1024 }
 
 /**
- * Returns a probe that is true if the process tree used CPU or did I/O since the previous call. It is always true on systems
- * without /proc, where a stalled program cannot be told from a busy one.
+ * Returns a probe that is true if the process tree used CPU or did I/O since the previous call. It is always true on systems without /proc,
+ * where a stalled program cannot be distinguished from a busy one. See proc_pid_stat(5) and proc_pid_io(5).
  */
 export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<boolean> {
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
@@ -34,7 +34,7 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
     const [cpuMs, read, written] = [growth('cpuMs'), growth('readBytes'), growth('writtenBytes')]
     previous = { at, usages }
     if (kind === 'tool' && written > 0) return true
-    // One tick can be rounding.
+    // A single tick may be a rounding effect.
     if (kind !== 'helper' && cpuMs > MS_PER_TICK + BUSY.cpuShare * elapsedMs) return true
     return read + written > (BUSY.bytesPerSecond * elapsedMs) / 1000
   }

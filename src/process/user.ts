@@ -10,7 +10,11 @@ export interface OsUser {
   home: string
 }
 
-/** The user by name; throws CONFIG_INVALID where the machine does not know it. */
+/**
+ * Looks up an operating system user by name.
+ *
+ * @throws CONFIG_INVALID if the user does not exist.
+ */
 export function osUser(name: string): OsUser {
   const line = fromFile(name) ?? fromDirectory(name)
   const [, , uid, gid, , home] = line?.split(':') ?? []
@@ -23,7 +27,11 @@ export function osUser(name: string): OsUser {
   return { name, uid: Number(uid), gid: Number(gid), home: home || '/' }
 }
 
-/** The user to become, or undefined where nothing changes: none is named, the worker is not root, or it is that user already. */
+/**
+ * Returns the user to switch to, or undefined if no name is given, the worker is not root, or the user is root.
+ *
+ * @throws CONFIG_INVALID if the worker is root and the user does not exist.
+ */
 export function userToBecome(name: string | undefined): OsUser | undefined {
   if (!name || process.getuid?.() !== 0) return undefined
   const user = osUser(name)
@@ -36,7 +44,7 @@ function fromFile(name: string): string | undefined {
     .find((line) => line.startsWith(`${name}:`))
 }
 
-// Users of a directory service are not in the file.
+// Users from a directory service such as LDAP are not in /etc/passwd.
 function fromDirectory(name: string): string | undefined {
   try {
     return execFileSync('getent', ['passwd', '--', name], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'ignore'] }).trim()

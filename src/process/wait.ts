@@ -1,20 +1,24 @@
-/** Waiting for a condition instead of sleeping. */
+/** Polls for a condition, with a timeout and cancellation. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError } from '../core/errors.ts'
 import { asPolling } from './watchdog.ts'
 
+/** Options of `until` and `becomesTrue`. */
 export interface UntilOptions {
   timeoutMs: number
-  /** Pause between two looks; 50 ms by default. */
+  /** The polling interval. The default is 50 ms. */
   everyMs?: number
-  /** Ends the sentence "waited 5 s for …". */
+  /** Completes the error message "waited 5 s for …". */
   what: string
   signal?: AbortSignal
 }
 
 /**
- * Looks until the check gives something other than undefined or false, and returns that. An error of the check ends
- * the wait: a check that may fail at first catches it. A check that hangs does not outlast the time.
+ * Polls `check` until it returns a value other than undefined or false, and returns that value. An error from `check` is rethrown, not
+ * retried.
+ *
+ * @throws PROCESS_TIMEOUT after `timeoutMs`, even if `check` hangs.
+ * @throws CANCELLED if the signal is aborted.
  */
 export async function until<T>(check: () => Promise<T | undefined | false> | T | undefined | false, options: UntilOptions): Promise<T> {
   const ended = new AbortController()
@@ -28,12 +32,12 @@ export async function until<T>(check: () => Promise<T | undefined | false> | T |
     }
   } finally {
     ended.abort()
-    // The loser of a race rejects once it is aborted; nobody listens to it any more.
+    // Avoid an unhandled rejection from the promise that lost the race.
     late.catch(() => {})
   }
 }
 
-/** The same for what may as well not happen: false once the time is up. */
+/** Like `until`, but returns false after the timeout instead of throwing. */
 export async function happens(check: () => Promise<boolean>, options: UntilOptions): Promise<boolean> {
   return until(check, options).catch((error: unknown) => {
     if (error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return false

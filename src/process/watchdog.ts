@@ -1,34 +1,36 @@
 /**
- * Ends work that makes no progress. The watchdog of the current attempt is found through AsyncLocalStorage, so the shared layers
- * (programs, stores, database sessions) give it evidence on behalf of every driver. Without a watchdog these functions do nothing.
+ * The progress watchdog, which ends an attempt that makes no progress.
+ *
+ * The current watchdog is found through AsyncLocalStorage, so shared code (programs, stores, database sessions) reports progress for every
+ * driver. Without a watchdog, the reporting functions do nothing.
  */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { randomBytes } from 'node:crypto'
 
-/** Something that an attempt holds or waits for: a program, a connection, a request. */
+/** A program, connection or request that an attempt holds or waits for. */
 export interface WatchedResource {
-  /** Names it in the error of a stall, like `pg_dump`. */
+  /** Its name in the stall error, such as `pg_dump`. */
   label?: string
-  /** Polled while there is no other progress. True if it works although it reports nothing; an error counts as false. */
+  /** Polled while there is no other progress. Returns true if the resource is busy. An error counts as false. */
   isWorking?(): Promise<boolean> | boolean
-  /** Releases it after a stall. May be called twice. An error's message becomes part of the stall's error. */
+  /** Releases the resource after a stall. It must be idempotent. The message of an error becomes part of the stall error. */
   stop?(): Promise<void> | void
 }
 
 export interface Stall {
   /** Labels of the resources that were open. */
   waitingFor: string[]
-  /** Why resources could not be released. */
+  /** Messages of the errors that occurred while resources were released. */
   leftovers: string[]
 }
 
 export interface WatchdogOptions {
   timeoutMs: number
-  /** Makes the error that a stalled attempt ends with. */
+  /** Builds the error that a stalled attempt throws. */
   errorOf(stall: Stall): Error
 }
 
-/** A probe or a release that takes longer is not waited for: it may hang on the same dead connection. */
+/** Timeout of a probe or a release, which may hang on the same dead connection as the work. */
 const ANSWER_MS = 20_000
 /** How long stalled work may take for its own clean-up before it is abandoned. */
 const CLEANUP_MS = 30_000
@@ -36,6 +38,7 @@ const LONGEST_TICK_MS = 30_000
 
 const storage = new AsyncLocalStorage<{ watchdog: Watchdog; isPolling: boolean }>()
 
+/** Monitors one attempt, and aborts it after `timeoutMs` without progress. */
 export class Watchdog {
   /** Unique to the attempt, for naming its sessions on a server. */
   readonly id = randomBytes(4).toString('hex')
@@ -45,7 +48,7 @@ export class Watchdog {
   readonly #probes = new Map<WatchedResource, Promise<void>>()
   readonly #stalled = new AbortController()
   readonly #abandoned = new AbortController()
-  // Counted in ticks and not by the clock, so that time in which the worker itself was frozen does not count.
+  // Counted in timer ticks instead of clock time, so that time during which the worker was suspended does not count.
   #idleMs = 0
   #silentMs = 0
   #exemptions = 0
@@ -60,7 +63,7 @@ export class Watchdog {
     return this.#stalled.signal
   }
 
-  /** Aborted when stalled work is no longer waited for. */
+  /** Aborted when the watchdog stops waiting for stalled work. */
   get abandoned(): AbortSignal {
     return this.#abandoned.signal
   }
@@ -75,13 +78,13 @@ export class Watchdog {
     this.#silentMs = 0
   }
 
-  /** Returns the function that ends the watching. A resource replaces an earlier one with the same key. */
+  /** Registers a resource and returns a function that unregisters it. A resource replaces an earlier one with the same key. */
   watch(resource: WatchedResource, key: unknown = resource): () => void {
     this.#resources.set(key, resource)
     return () => void this.#resources.delete(key)
   }
 
-  /** Suspends the timeout until the returned function is called, once. */
+  /** Suspends the timeout until the returned function is called. Call that function only once. */
   suspend(): () => void {
     this.#exemptions += 1
     return () => {
@@ -146,16 +149,17 @@ export class Watchdog {
   }
 }
 
-/** The result, or undefined after `ms`. */
+/** Returns the result of `work`, or undefined after `ms`. */
 function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
   const late = Promise.withResolvers<undefined>()
   const timer = setTimeout(() => late.resolve(undefined), ms)
   return Promise.race([work, late.promise]).finally(() => clearTimeout(timer))
 }
 
+/** Returns the watchdog of the current attempt, if any. */
 export const currentWatchdog = (): Watchdog | undefined => storage.getStore()?.watchdog
 
-/** The watchdog that work done here counts for: none inside `asPolling`. Keep it if the evidence arrives in a callback. */
+/** Returns the watchdog to report progress to, or undefined inside `asPolling`. Save the result if progress arrives in a callback. */
 export function progressWatchdog(): Watchdog | undefined {
   const store = storage.getStore()
   return store?.isPolling ? undefined : store?.watchdog
@@ -164,7 +168,7 @@ export function progressWatchdog(): Watchdog | undefined {
 /** Records that a unit of work was completed, such as a request or a chunk. Never call it from a timer. */
 export const noteProgress = (): void => progressWatchdog()?.noteProgress()
 
-/** Runs a status check. Its queries and programs are not progress, because a loop can repeat them for ever. */
+/** Runs a status check whose queries and programs do not count as progress, because a loop could repeat them forever. */
 export function asPolling<T>(check: () => T): T {
   const watchdog = currentWatchdog()
   return watchdog ? storage.run({ watchdog, isPolling: true }, check) : check()
@@ -173,7 +177,7 @@ export function asPolling<T>(check: () => T): T {
 /** Starts something that the attempt does not own, such as a connection that other attempts share. */
 export const withoutWatchdog = <T>(start: () => T): T => storage.exit(start)
 
-/** Watches the resource until the request settles. Its success is progress. */
+/** Registers the resource with the watchdog until the request settles. A successful request counts as progress. */
 export async function watchRequest<T>(resource: WatchedResource, request: Promise<T>): Promise<T> {
   const unwatch = currentWatchdog()?.watch(resource)
   try {
@@ -185,14 +189,14 @@ export async function watchRequest<T>(resource: WatchedResource, request: Promis
   }
 }
 
-/** Limit for local file operations that give no evidence, such as copying a large file or removing a large tree. */
+/** Time limit for local file operations that report no progress, such as copying a large file or removing a large tree. */
 export const LOCAL_IO_MS = 6 * 3_600_000
 
-/** Suspends the timeout during a deliberate wait, or a step that cannot give evidence: for at most `limitMs`, if given. */
+/** Suspends the stall timeout during a deliberate wait or a step that cannot report progress, for at most `limitMs` if it is given. */
 export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promise<T> {
   const resume = progressWatchdog()?.suspend()
   if (!resume) return work
-  // setTimeout takes a longer delay for 1 ms.
+  // `setTimeout` treats a longer delay as 1 ms.
   const ended = limitMs === undefined ? work : within(Math.min(limitMs, 2 ** 31 - 1), work)
   void ended.then(resume, resume)
   return watchRequest({}, work)

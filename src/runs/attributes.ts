@@ -3,12 +3,18 @@ import type { Client } from '@temporalio/client'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { HoldfastError } from '../core/errors.ts'
 
+/** Returns the names of Holdfast's search attributes that the namespace lacks. */
 export async function missingAttributes(client: Client): Promise<string[]> {
   const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
   return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
 }
 
-/** Throws NOT_READY. A server that does not tell is given the benefit of the doubt. */
+/**
+ * Checks the search attributes before a start, because a run that sets an unregistered attribute stalls without an error. Passes if the
+ * server does not list them.
+ *
+ * @throws NOT_READY if attributes are missing.
+ */
 export async function requireAttributes(client: Client): Promise<void> {
   const missing = await missingAttributes(client).catch(() => [])
   if (missing.length === 0) return

@@ -1,4 +1,4 @@
-/** One run as it stands: from its own view, or, where no worker answers, from what Temporal knows. */
+/** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { type RunView, viewQuery } from '../contract/messages.ts'
@@ -7,28 +7,35 @@ import { type Failure, failureOf } from './failure.ts'
 import { requireOwnRun } from './steer.ts'
 import { progressIn, type Reported } from './progress.ts'
 
+/** The state of one run. Times are in ISO 8601 format. */
 export interface RunDescription {
   workflowId: string
   type: string
-  /** As Temporal names it: RUNNING, COMPLETED, FAILED, … */
+  /** The Temporal status, such as RUNNING, COMPLETED or FAILED. */
   status: string
-  /** What it was started with. */
+  /** The workflow input. */
   input?: Record<string, unknown>
   startedAt: string
   endedAt?: string
   failure?: Failure
-  /** As src/contract/results.ts has it for the type. */
+  /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
-  /** What the steps under way report of themselves. */
+  /** The progress of the running activities. */
   progress?: Reported[]
   view?: RunView
-  /** Why there is no view: no worker answers. */
+  /** The error of the query if `view` is missing, usually because no worker answered. */
   viewProblem?: string
 }
 
-/** A worker answers within moments; where there is none, the server would keep the question for half a minute. */
+/** A running worker answers a query quickly. Without a worker, the server would hold the request for 30 seconds. */
 const ANSWER_MS = 10_000
 
+/**
+ * Returns the state of the run with this workflow ID. Works without a worker, but then omits `view`.
+ *
+ * @throws NOT_FOUND if the workflow is not a Holdfast run.
+ * @throws WorkflowNotFoundError if the ID is unknown.
+ */
 export async function describeRun(client: Client, run: string): Promise<RunDescription> {
   const handle = client.workflow.getHandle(run)
   const description = await handle.describe()
@@ -60,7 +67,7 @@ async function inputOf({ connection, options }: Client, workflowId: string): Pro
   return payload ? defaultPayloadConverter.fromPayload(payload) : undefined
 }
 
-/** Asked of Temporal: how the run ended is there also where no worker answers. */
+/** Reads the result or failure from the workflow history, which needs no worker. */
 async function endOf(handle: WorkflowHandle): Promise<Pick<RunDescription, 'failure' | 'result'>> {
   try {
     return { result: await handle.result() }

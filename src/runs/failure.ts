@@ -1,4 +1,4 @@
-/** Any error as what the user sees: code, message, object, next step, exit code. */
+/** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
 import { ApplicationFailure, CancelledFailure, TerminatedFailure, WorkflowFailedError, WorkflowNotFoundError } from '@temporalio/client'
 import { ERRORS, type ErrorCode, HoldfastError, messageOf, partsOfFailure } from '../core/errors.ts'
 import { missingNamespace } from '../temporal/connection.ts'
@@ -6,11 +6,12 @@ import { type Failure, plainFailure as failure } from './plain-failure.ts'
 
 export type { Failure }
 
-/** Numbers of gRPC: a request that the server does not take, as one for a run without an id; a server that is not there. */
+/** gRPC status codes. */
 const INVALID = 3
 const DEADLINE = 4
 const UNAVAILABLE = 14
 
+/** Returns the code, message, hint and exit code for an error. Unrecognized errors get the code UNEXPECTED. */
 export function failureOf(error: unknown): Failure {
   if (error instanceof WorkflowNotFoundError) {
     const next = 'see the runs under way: holdfast status'
@@ -30,7 +31,7 @@ export function failureOf(error: unknown): Failure {
   return failure('UNEXPECTED', messageOf(at))
 }
 
-/** The error beneath the layers that Temporal puts around it. */
+/** Unwraps Temporal's wrapper errors and returns the original cause. */
 function rootOf(error: unknown): unknown {
   let at = error instanceof WorkflowFailedError && error.cause ? error.cause : error
   const isRoot = () => at instanceof ApplicationFailure || at instanceof HoldfastError || at instanceof CancelledFailure

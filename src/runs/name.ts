@@ -1,4 +1,3 @@
-/** How people call a run. */
 const NAMES: Record<string, string> = {
   backupSet: 'Backup of the set',
   checkKeys: 'Key check',
@@ -13,7 +12,7 @@ const NAMES: Record<string, string> = {
   walSwitch: 'WAL switch',
 }
 
-/** `Retention of orders`, `Verification of orders`. */
+/** Returns the display name of a run, such as `Verification of orders`. `about` is its source, set or failover group. */
 export function runName({ type, about }: { type: string; about?: string | undefined }): string {
   const words = type.replace(/[A-Z]/g, (letter) => ` ${letter.toLowerCase()}`)
   const name = NAMES[type] ?? `${words.charAt(0).toUpperCase()}${words.slice(1)}`

@@ -5,6 +5,7 @@ function objective({ rtoObjective: wanted }: FailoverReport): string {
   return wanted ? `, ${wanted.met ? 'within' : 'OVER'} the objective of ${wanted.seconds} s` : ''
 }
 
+/** Formats the report of a failover. */
 export function failoverLines(report: FailoverReport): string[] {
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
@@ -18,6 +19,7 @@ export function failoverLines(report: FailoverReport): string[] {
   ]
 }
 
+/** Formats the report of a standby rebuild. Undefined entries are skipped on output. */
 export function standbyLines(report: StandbyReport): (string | undefined)[] {
   const { group, primary, standby, method, lost, kept } = report
   const streams = `${standby} streams from ${primary} in ${group}`
@@ -38,6 +40,7 @@ const lostLines = (lost: LostWrites): string[] => [
   ...(lost.warnings ?? []).map((warning) => `  not exported: ${warning}`),
 ]
 
+/** Formats the report of a failback. Undefined entries are skipped on output. */
 export function failbackLines(report: FailbackReport): (string | undefined)[] {
   const { kept, backup } = report
   return [

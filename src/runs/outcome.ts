@@ -1,4 +1,4 @@
-/** What a run came to, in words: for a terminal, the page and messages. */
+/** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
 import { omissionLines } from '../core/omissions.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type {
@@ -28,7 +28,7 @@ const LINES: { [T in WorkflowType]?: Lines<T> } = {
   rebuildStandby: (result) => standbyLines(result),
 }
 
-/** Empty for a run whose type has nothing of its own to say. */
+/** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
 export function outcomeLines(type: string, result: unknown): string[] {
   const lines = LINES[type as WorkflowType] as ((result: unknown) => (string | undefined)[]) | undefined
   return result === undefined || !lines ? [] : lines(result).filter((line) => line !== undefined)
@@ -63,6 +63,7 @@ function verificationLines({ id, passed, assertions, seconds, failures, notes = 
   ]
 }
 
+/** Formats the report of a restore. Undefined entries are skipped on output. */
 export function restoreLines(result: RestoreReport): (string | undefined)[] {
   const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
   const isLive = target === 'live'
@@ -77,7 +78,7 @@ export function restoreLines(result: RestoreReport): (string | undefined)[] {
   ]
 }
 
-/** One command for all tables that were asked for: they go back in one transaction. */
+/** Suggests a single copy-back command for all tables, so that they are copied in one transaction. */
 function tableLines({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
   if (tables.length === 0) return []
   const asked = askedTables(tables)
@@ -87,9 +88,11 @@ function tableLines({ source, instance, tables = [] }: Pick<RestoreReport, 'sour
   ]
 }
 
+/** Returns the names of the restored tables that have a copy-back preview. */
 export const askedTables = (tables: readonly TableBack[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
+/** Formats the result of a copy-back. */
 export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
   ...tables.map(({ way, target, rows }) =>
     way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
@@ -97,12 +100,14 @@ export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
   ...warnings.map((warning) => `warning: ${warning}`),
 ]
 
+/** Returns the hint for removing a restored instance. */
 export const discardLine = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast discard ${source} ${instance}`
 
-/** An instance listens on a socket only: one has to know on which host. */
+/** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
 export const onHost = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
+/** Formats the report of a point-in-time recovery. */
 export function recoveredLines(recovered: RecoveryReport): string[] {
   const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings = [], instance, host } = recovered
   return [

@@ -1,17 +1,21 @@
-/** An error of Holdfast's own as what the user sees: code, message, object, next step, exit code. */
+/**
+ * Defines the `Failure` that users see. Unlike failure.ts, this module does not load the Temporal client, so the WAL commands can use it.
+ */
 import { ERRORS, type ErrorCode, type HoldfastError } from '../core/errors.ts'
 
+/** An error as the CLI, the API and MCP report it. `next` tells the user how to proceed. */
 export interface Failure {
   code: string
   message: string
   next: string
-  /** What it is about, or null. */
+  /** The name of the affected object, or null. */
   object: string | null
   exitCode: number
-  /** Of a refusal that asks for a confirmation: what to confirm. */
+  /** Set if the run requires confirmation: the value that the user must pass to confirm. */
   fingerprint?: string
 }
 
+/** Creates a `Failure` with the exit code of `code`. `next` defaults to the standard hint for that code. */
 export function plainFailure(
   code: ErrorCode,
   message: string,
@@ -21,4 +25,5 @@ export function plainFailure(
   return { code, message, next: next ?? usual, object: object ?? null, exitCode }
 }
 
+/** Converts a `HoldfastError` to a `Failure`. */
 export const failureOfError = (error: HoldfastError): Failure => plainFailure(error.code, error.message, error)

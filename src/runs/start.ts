@@ -1,4 +1,4 @@
-/** Starting a workflow: the same for the command line, the API, the page and agents. */
+/** Starts, updates and cancels runs for the CLI, the API, the web UI and MCP. */
 import { createHash } from 'node:crypto'
 import { type Client, WorkflowExecutionAlreadyStartedError, type WorkflowHandle, WorkflowNotFoundError } from '@temporalio/client'
 import { z } from 'zod'
@@ -8,7 +8,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { shellWord } from '../core/shell.ts'
 import { requireAttributes } from './attributes.ts'
 
-/** A group has one run of these at a time: Temporal itself refuses the second by its id. */
+/** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
 const ONE_AT_A_TIME: Partial<Record<WorkflowType, string>> = {
   failover: 'failover',
   failback: 'failback',
@@ -16,11 +16,17 @@ const ONE_AT_A_TIME: Partial<Record<WorkflowType, string>> = {
 }
 
 export interface StartOptions {
-  /** Who asks again with the same key is given the run that the first request started. */
+  /** A repeated request with the same key returns the run that the first request started. */
   idempotencyKey?: string | undefined
 }
 
-/** Throws INPUT_INVALID before anything is asked of the server, NOT_READY, and BUSY where the same work runs already. */
+/**
+ * Validates the input and starts a workflow on the control task queue.
+ *
+ * @throws INPUT_INVALID if the input is invalid, or the idempotency key belongs to a different request.
+ * @throws NOT_READY if the namespace lacks the search attributes.
+ * @throws BUSY if a run with the same workflow ID is in progress.
+ */
 export async function startRun(
   client: Client,
   type: WorkflowType,
@@ -44,7 +50,7 @@ export async function startRun(
     })
   } catch (error) {
     if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
-    // Two requests with one key at the same moment.
+    // A concurrent request with the same idempotency key may have started the run.
     const same = once && (await runOf(client, workflowId, once))
     if (same) return same
     throw new HoldfastError('BUSY', `Cannot start ${workflowId}: it already runs`, {
@@ -55,7 +61,11 @@ export async function startRun(
   }
 }
 
-/** What the run would say itself, without a server and at once. */
+/**
+ * Validates workflow input locally, with the same schema that the workflow uses.
+ *
+ * @throws INPUT_INVALID if the input does not match.
+ */
 export function requireValid(type: WorkflowType, input: unknown): void {
   const { schema, example } = WORKFLOWS[type]
   const { success, error } = schema.safeParse(input)
@@ -76,7 +86,11 @@ function idOf(type: WorkflowType, { source, group, set, projection }: Record<str
 
 const digestOf = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 32)
 
-/** The run that this request started before, if it did. Throws INPUT_INVALID where the key belongs to another request. */
+/**
+ * Returns the run that an earlier request with this idempotency key started, if any.
+ *
+ * @throws INPUT_INVALID if the key was used for a different request.
+ */
 async function runOf(client: Client, workflowId: string, { key, request }: { key: string; request: string }) {
   const handle = client.workflow.getHandle(workflowId)
   try {

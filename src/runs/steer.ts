@@ -5,21 +5,30 @@ import type { Answer, UPDATES } from '../contract/messages.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { shellWord } from '../core/shell.ts'
 
-/** Throws what the run refuses it with. */
+/** Sends an update to a run and returns its answer. Throws the workflow's error if it rejects the update. */
 export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<Answer> {
   const handle = client.workflow.getHandle(run)
   requireOwnRun((await handle.describe()).type, run)
   return handle.executeUpdate<Answer, [object]>(update, { args: [input] })
 }
 
-/** Throws NOT_FOUND for a run that has ended, INPUT_INVALID for one that only a named person stops. */
+/**
+ * Requests the cancellation of a run.
+ *
+ * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
+ * @throws INPUT_INVALID for a failover, failback or standby rebuild, which must be aborted with a reason instead.
+ */
 export async function cancelRun(client: Client, run: string): Promise<void> {
   const handle = client.workflow.getHandle(run)
   await requireCancellable(handle)
   await handle.cancel()
 }
 
-/** A lock is no run that people steer, and other workflows of the namespace are not ours. Throws NOT_FOUND. */
+/**
+ * Rejects internal lock workflows and workflows of other applications in the namespace.
+ *
+ * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
+ */
 export function requireOwnRun(type: string, workflowId: string): void {
   if (Object.hasOwn(WORKFLOWS, type)) return
   throw new HoldfastError('NOT_FOUND', `${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })

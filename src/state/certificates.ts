@@ -1,4 +1,4 @@
-/** When the certificates end that the configuration names: from then on nothing connects with them. */
+/** Reads the expiry dates of the TLS certificates that the configuration uses. */
 import { X509Certificate } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 
@@ -9,16 +9,16 @@ export interface CertificateSeen {
 
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
-/** Each file once. One that cannot be read is told by whatever needs it. */
+/** Returns the expiry date of each certificate file. Skips unreadable files, because the component that uses them reports the error. */
 export async function lookAtCertificates(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateSeen[]> {
   const own = filesIn(config, /^certFile$/)
   const authorities = filesIn(config, /^caFile$/)
   if (env['TEMPORAL_TLS_CLIENT_CERT_PATH']) own.add(env['TEMPORAL_TLS_CLIENT_CERT_PATH'])
   if (env['TEMPORAL_TLS_SERVER_CA_CERT_PATH']) authorities.add(env['TEMPORAL_TLS_SERVER_CA_CERT_PATH'])
   const found = await Promise.all([
-    // The first is one's own, those after it are of the authorities above it.
+    // In a certificate chain, the first entry is the leaf certificate.
     ...[...own].map((file) => endOf(file, ([first = 0]) => first)),
-    // Of several authorities, as while one takes over from another, the last that is valid counts.
+    // A CA bundle may hold several authorities, for example during a rotation. The latest expiry counts.
     ...[...authorities].map((file) => endOf(file, (ends) => Math.max(...ends))),
   ])
   return found.flatMap((one) => one ?? [])
@@ -30,7 +30,7 @@ async function endOf(file: string, choose: (ends: readonly number[]) => number):
   return ends.length === 0 ? undefined : { file, endsAt: new Date(choose(ends)).toISOString() }
 }
 
-/** What the configuration has under such a key, however deep. */
+/** Returns the string values of all matching keys, at any depth of the configuration. */
 function filesIn(value: unknown, key: RegExp): Set<string> {
   if (value === null || typeof value !== 'object') return new Set()
   return new Set(

@@ -1,4 +1,7 @@
-/** The state of everything, from the repositories and from Temporal: the command line, the page, the API, the metrics and the messages answer from it. */
+/**
+ * Collects the overview from the repositories and from Temporal. The CLI, the web UI, the API, the metrics and the notifications all use
+ * it.
+ */
 import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../catalog/concurrent.ts'
 import { repositoriesOf } from '../config/copies.ts'
@@ -15,6 +18,7 @@ import { type Repositories, restoreSecondsOf, type SeenPlaces, surveyPlaces } fr
 import { isUnknown, tolerant } from './silent.ts'
 import { createLookAtTemporal, noRuns } from './temporal.ts'
 
+/** The dependencies of {@link createOverviewCollector}. */
 export interface Collector {
   config: Config
   services: Repositories & LogDrivers
@@ -22,7 +26,10 @@ export interface Collector {
   client?(): Promise<Client>
 }
 
-/** Gives a function that looks anew each time and remembers what cannot change. */
+/**
+ * Returns a function that collects a current overview on each call, and caches immutable data between calls. An unreachable repository or
+ * Temporal server is reported in the overview instead of thrown.
+ */
 export function createCollect({ config, services, client }: Collector): () => Promise<Overview> {
   const restores = createMemory<number | undefined>()
   const seen: SeenPlaces = new Map()
@@ -35,7 +42,7 @@ export function createCollect({ config, services, client }: Collector): () => Pr
     return restores(source, `${verified.id}/${verified.proof?.at}`, () => restoreSecondsOf(open, config, verified))
   }
 
-  /** Adds a repository that fails in another way to `silent`. */
+  /** Returns the repositories with a wrong ID. Adds a repository that fails for another reason to `silent`. */
   const findMismatched = async (silent: Map<string, string>) => {
     // A machine that only reads the repositories needs no IDs in its configuration.
     const checked = Object.entries(config.repositories).filter(([name, { id }]) => !silent.has(name) && (client || id !== undefined))

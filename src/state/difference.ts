@@ -4,6 +4,7 @@ import { differenceOf, type PointDifference } from '../core/point-difference.ts'
 import { fromPlaces } from './from-places.ts'
 import type { Repositories } from './points.ts'
 
+/** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */
 export async function differenceBetween(
   services: Repositories,
   config: Config,

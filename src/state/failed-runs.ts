@@ -1,16 +1,16 @@
-/** Selects the failed runs that still need attention. Pure. */
 import { SWITCHES } from './groups.ts'
 import type { Observations, RunSeen } from './overview.ts'
 
-/** The state of the source or of the failover group reports these. */
+/** Workflow types whose failures are reported in the state of their source or failover group. */
 const TOLD_ELSEWHERE = ['backup', 'evaluateReadiness', ...SWITCHES]
-/** A failure of a run that somebody started by hand is no longer news after a day. */
+/** A failed manual run is reported for one day. */
 const BY_HAND_MS = 86_400_000
 
 /** Returns the newest run of each schedule, and of each kind of manual run, if it failed and no later run made up for it. */
 export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs' | 'sources' | 'keys' | 'at'>): RunSeen[] {
   const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
-  // A parent reports the failures of its children. A scheduled backup does not: it only ends as degraded, and nobody sees that.
+  // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as degraded, which would go
+  // unnoticed.
   const reporting = new Set(runs.filter((run) => run.type !== 'backup' || isByHand(run)).map(({ workflowId }) => workflowId))
   const looked = new Set<string>()
   const found: RunSeen[] = []
@@ -30,7 +30,7 @@ export function failedRuns({ runs, sources, keys, at }: Pick<Observations, 'runs
   return found
 }
 
-/** Temporal ends the id of a scheduled run with its time. The steps after a backup add their names, which are the same in each run. */
+/** Temporal appends the scheduled time to the ID of a scheduled run. Child workflows of a backup append a fixed suffix after that time. */
 const SCHEDULED = /(?<=[^/])-\d{4}-\d\d-\d\dT[\d:.]+Z(?=$|(\/[^/]+)?\/(proof|retention|copies\/[^/]+)$)/
 /** Returns false if a schedule started the run, or the backup of which it is a step. */
 export const isByHand = ({ workflowId }: RunSeen): boolean => !SCHEDULED.test(workflowId)

@@ -9,11 +9,14 @@ import type { Repositories } from './points.ts'
 export interface Given<T> {
   found: T
   repository: string
-  /** Why it is not from the repository of the source. */
+  /** One warning for each repository that failed before `repository` succeeded. */
   warnings: string[]
 }
 
-/** Ends as the first look did where no other repository can give it. */
+/**
+ * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given. Does not need Temporal. If all
+ * fail, throws the first error.
+ */
 export async function fromPlaces<T>(
   { catalog }: Repositories,
   config: Config,
@@ -23,7 +26,7 @@ export async function fromPlaces<T>(
   const { given, failures } = await firstOf(
     placesToLook(sourceOf(config, source), source, named),
     async (repository) => ({ found: await look({ catalog: await catalog(repository), repository }), repository }),
-    // One that is in an archive here may be readable at once elsewhere.
+    // A recovery point in an archive storage class may be directly readable in a replica.
     ({ code }) => AT_FAULT.includes(code) || code === 'POINT_ARCHIVED',
   )
   if (!given) throw failures[0]?.error

@@ -1,52 +1,57 @@
-/** Whether a failover group can be switched, and what waits for a person. Pure. */
+/** Derives the readiness of failover groups and describes runs that wait for an operator. Performs no I/O. */
 import type { PairPlan } from '../contract/failover.ts'
 import type { RunView } from '../contract/messages.ts'
 import { shellWord } from '../core/shell.ts'
 import type { RunSeen } from './overview.ts'
 
-/** A failover or failback that has ended; what its report says is there where it succeeded. */
+/** A finished failover or failback. The report fields are set only if it succeeded. */
 export interface LastSwitch extends RunSeen {
   from?: string
   to?: string
-  /** Who approved it. */
+  /** The names of the approvers. */
   approvals?: string[]
 }
 
+/** The observed state of a failover group. */
 export interface GroupOverview {
   group: string
-  /** Absent where the checks never ran, or their run is forgotten. */
+  /** The last readiness check. Absent if none ran, or if Temporal no longer retains the run. */
   checked?: {
     at: string
     ready: boolean
     primary: string
     standby: string
     lag: string
-    /** Absent where it is not known. */
+    /** Absent if the lag is unknown. */
     lagBytes?: number
     lagSeconds?: number
-    /** What a failover accepts: one of both. */
+    /** The largest lag that a failover accepts. Only one of the two limits is set. */
     maxLagBytes?: number
     maxLagSeconds?: number
     failing: { name: string; detail: string }[]
   }
   lastSwitch?: LastSwitch
-  /** The last run of the checks, if it failed: what an earlier one found is no longer known to be so. */
+  /** The last readiness run, if it failed. The result in `checked` may then be outdated. */
   failedCheck?: RunSeen
-  /** The next thing to do. */
+  /** The suggested next command. */
   command: string
 }
 
+/** The workflow types that switch the primary site. */
 export const SWITCHES: readonly string[] = ['failover', 'failback']
 export const isReadiness = ({ type, outcome }: RunSeen): boolean =>
   type === 'evaluateReadiness' && (outcome === 'success' || outcome === 'degraded')
 
-/** The newest that ended, whatever it found. */
+/** Returns the newest readiness run that completed or failed. `runs` must be sorted newest first. */
 export const lastCheckOf = (runs: readonly RunSeen[], group: string): RunSeen | undefined =>
   runs.find((run) => run.about === group && (isReadiness(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')))
 
 export const isEndedSwitch = ({ type, endedAt }: RunSeen): boolean => SWITCHES.includes(type) && endedAt !== undefined
 
-/** `runs` newest first; `plan` is what the newest run of the checks ended with, `report` that of the newest switch. */
+/**
+ * Builds the overview of a group from `runs`, sorted newest first. `plan` is the result of the newest readiness check, and `report` the
+ * result of the newest failover or failback.
+ */
 export function groupOverviewOf(
   group: string,
   runs: readonly RunSeen[],
@@ -67,14 +72,17 @@ export function groupOverviewOf(
   }
 }
 
-/** Returns undefined if the group was not checked, or not since its last failover or failback. */
+/** Returns whether the group is ready for a failover, or undefined if it was not checked since its last failover or failback. */
 export function isReady(group: GroupOverview): boolean | undefined {
   const { checked, failedCheck, lastSwitch } = group
   if (failedCheck) return (failedCheck.endedAt ?? '') < (lastSwitch?.endedAt ?? '') ? undefined : false
   return sitesOf(group).isChecked ? checked?.ready : undefined
 }
 
-/** The primary and the standby by whatever was seen last: the checks, or a switch after them. */
+/**
+ * Returns the primary and standby sites according to the last readiness check or a later switch. `isChecked` is true if they come from the
+ * check.
+ */
 export function sitesOf({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { from, to, endedAt = '' } = lastSwitch ?? {}
   if (checked && checked.at >= endedAt) return { primary: checked.primary, standby: checked.standby, isChecked: true }
@@ -91,10 +99,10 @@ function lagOf({ lag: { text, bytes, seconds }, maxLagBytes, maxLagSeconds }: Pa
   }
 }
 
-/** A run that goes on only once somebody has decided. */
+/** A run that waits for an operator's decision. */
 export interface Waiting {
   run: RunSeen
-  /** What the person has to know. */
+  /** The information that the operator needs to decide. */
   text: string[]
   commands: string[]
 }

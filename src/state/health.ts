@@ -1,8 +1,8 @@
 /**
- * The health verdict. `holdfast status`, the page, the API, MCP, the metrics and the messages all show the result of
- * {@link assessHealth}, and none of them decides health itself. Pure.
+ * Computes the health verdict. `holdfast status`, the web UI, the API, MCP, the metrics and the notifications all show the result of {@link
+ * assessHealth}. Performs no I/O.
  *
- * To add a reason, add its code to {@link REASONS} and yield it from one of the functions in reasons.ts.
+ * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
 import type { IncidentKind } from '../contract/notify.ts'
 import type { Observations, Overview, Remedy, SourceOverview } from './overview.ts'
@@ -13,6 +13,7 @@ import { findReasons } from './reasons.ts'
  * redundancy are at risk. Only `recoverable` is healthy.
  */
 export const HEALTHS = ['failing', 'never', 'unverified', 'stale', 'missed', 'unknown', 'degraded', 'recoverable'] as const
+/** The verdict on a source or on the installation. See {@link HEALTHS}. */
 export type Health = (typeof HEALTHS)[number]
 
 interface ReasonRule {

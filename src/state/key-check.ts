@@ -1,4 +1,4 @@
-/** How the last look at the keys of all sources ended, as Temporal knows it for as long as it keeps runs. */
+/** Finds the result of the last key check that Temporal still retains. */
 import type { Client } from '@temporalio/client'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 
@@ -8,7 +8,10 @@ export interface KeyCheckSeen {
   ok: boolean
 }
 
-/** A look at one source clears nothing that was found of the others. */
+/**
+ * Returns the last key check that covered all sources. A check of a single source is ignored, because it cannot clear failures of other
+ * sources.
+ */
 export async function lastKeyCheck(client: Client): Promise<KeyCheckSeen | undefined> {
   let last: KeyCheckSeen | undefined
   const query = "WorkflowType = 'checkKeys' AND ExecutionStatus != 'Running'"

@@ -6,18 +6,19 @@ import type { Windows } from '../core/planning.ts'
 import { createMemory } from './memory.ts'
 import type { LogSeen } from './objectives.ts'
 
+/** Provides the drivers that report the recovery windows of archived WAL. */
 export interface LogDrivers {
-  /** Only what reads the repository. */
+  /** Returns the part of a driver that only reads the repository. */
   repositoryDriver(source: string): Promise<{ window?(): Promise<Windows>; capabilities?: { choices?: readonly string[] } }>
 }
 
 export interface LogsSeen {
-  /** By source; absent where it has no log, or where nobody could look. */
+  /** The recovery windows by source. Omits sources that archive no WAL or could not be inspected. */
   seen: Map<string, LogSeen>
   problems: { key: string; message: string }[]
 }
 
-/** The listing of an archive takes seconds, and a hole does not close by itself. */
+/** Listing an archive takes seconds and gaps rarely change, so results are cached for this long. */
 const EVERY_MS = 600_000
 
 export function createLookAtLogs({ repositoryDriver }: LogDrivers, config: Config): (now: number) => Promise<LogsSeen> {

@@ -1,4 +1,4 @@
-/** Gives the value of a name, which is read once for as long as its key stays the same. */
+/** Caches one value per name, and calls `read` again only if the key for that name changes. */
 export type Memory<T> = (name: string, key: string, read: () => Promise<T>) => Promise<T>
 
 export function createMemory<T>(): Memory<T> {

@@ -4,17 +4,18 @@ import type { Windows } from '../core/planning.ts'
 import { span } from '../core/readable.ts'
 import type { PointSummary } from '../core/records.ts'
 
-/** Up to which moment the archived log of a source leads. */
+/** The recovery windows of a source's archived WAL. `lookedAt` is the time of the inspection in epoch milliseconds. */
 export interface LogSeen extends Windows {
   lookedAt: number
 }
 
+/** The potential data loss and restore time of a source, with its objectives. */
 export interface Standing {
-  /** What would be lost now, at most; absent where nothing was verified. */
+  /** The most data that a failure would lose now. Absent if no recovery point is verified. */
   lossSeconds?: number
-  /** How long the restore of the newest verified recovery point took, with its checks. */
+  /** The duration of the restore and checks of the newest verified recovery point. */
   restoreSeconds?: number
-  /** The objectives. */
+  /** The configured recovery point objective. `rtoSeconds` is the recovery time objective. */
   rpoSeconds?: number
   rtoSeconds?: number
 }
@@ -36,7 +37,7 @@ export function standingOf({ objectives: { rpo, rto } = {}, verified, restoreSec
   }
 }
 
-/** The log counts as it was when it was looked at: that is too expensive to do each time. */
+/** The WAL lag is measured at the time of the last inspection, because listing the archive on every call is too expensive. */
 function lossOf(verified: PointSummary, log: LogSeen | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
   const ends = (log?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
@@ -46,13 +47,18 @@ function lossOf(verified: PointSummary, log: LogSeen | undefined, now: number): 
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (log.lookedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
 }
 
-/** Gaps that are a loss. */
+/** Counts the gaps in the WAL that retention did not cause. */
 export const gapsOf = ({ gaps }: Pick<Windows, 'gaps'>): number => gaps.filter(({ expired }) => !expired).length
 
+/** Returns true if the potential data loss exceeds the recovery point objective. */
 export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: Standing): boolean => lossSeconds > rpoSeconds
+/** Returns true if the last verified restore took longer than the recovery time objective. */
 export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INFINITY }: Standing): boolean => restoreSeconds > rtoSeconds
 
-/** Without the value itself, which grows: only what changes is told again. */
+/**
+ * Describes the missed objective, if any. The text omits the growing measured value, because every change of the text triggers a
+ * notification.
+ */
 export function missedText(standing: Standing): string | undefined {
   if (missesRpo(standing)) return `More would be lost now than the objective of ${span(standing.rpoSeconds ?? 0)} allows`
   if (missesRto(standing)) return `A restore takes longer than the objective of ${span(standing.rtoSeconds ?? 0)} allows`

@@ -1,4 +1,4 @@
-/** The observed state of sources and of the installation, from which health.ts derives the verdict. Pure. */
+/** Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs no I/O. */
 import { isFutureDated } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 import type { RepositoryFill } from '../core/repository-fill.ts'
@@ -13,24 +13,24 @@ import type { QueueSeen } from './queues.ts'
 import type { ScheduleSeen } from './schedules.ts'
 import { type SourceStatus, statusOf } from './source-status.ts'
 
-/** What happened on a day, the worst of it counts. */
+/** The backup activity of one day. If several states apply, the last one in this list wins. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
 
-/** What a button starts. */
+/** A run that the web UI offers to fix a problem. */
 export type Remedy =
   | { type: 'backup'; input: { source: string; verify?: 'full' } }
   | { type: 'verifyRestore'; input: { source: string; recoveryPoint: string } }
 
-/** What was observed of one source. */
+/** The observations about one source. */
 export interface SourceFacts extends SourceStatus {
   driver: string
   /** The configured maximum age of the newest recovery point, such as `25h`. */
   freshness?: string
-  /** The repository of the source, then those of its replicas. */
+  /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
   /** The state of each replica repository that answered. */
   copies?: CopiesStatus[]
-  /** Its repositories do not answer, so that nothing else here says anything. */
+  /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /** Name of the source's repository, if it answered and lacks the newest recovery point. */
   notInPrimary?: string
@@ -40,16 +40,16 @@ export interface SourceFacts extends SourceStatus {
   futureDated?: string[]
   /** Workflow ID of a failed backup that no later backup made up for. */
   failedBackup?: string
-  /** The newest recovery point whose restore was verified; `at` is the moment that it leads back to. */
+  /** The newest verified recovery point, with its creation time. */
   verified?: { id: string; at: string }
-  /** Of the newest recovery point, verified or not. */
+  /** The creation time of the newest recovery point, verified or not. */
   newestAt?: string
   sizeBytes?: number
-  /** How long it took to take it. */
+  /** The duration of the newest backup. */
   backupSeconds?: number
-  /** Holes in its archived log; absent where it has none, or nobody could look. */
+  /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
   logGaps?: number
-  /** Of the newest recovery points, oldest first. */
+  /** The sizes of the newest recovery points in bytes, oldest first. */
   sizes: number[]
   /** The last 91 days, today last. */
   days: DayState[]
@@ -57,13 +57,14 @@ export interface SourceFacts extends SourceStatus {
   next?: string
 }
 
+/** The observations about one source, with its verdict. */
 export type SourceOverview = SourceFacts & Verdict
 
-/** What Temporal knows of a run. */
+/** A run as Temporal lists it. */
 export interface RunSeen {
   workflowId: string
   type: string
-  /** How far it is, or came. */
+  /** The current phase, or the last phase that the run reached. */
   phase?: string
   /** Source or failover group. */
   about?: string
@@ -77,7 +78,7 @@ export interface Observations {
   at: string
   sources: SourceFacts[]
   repositories: RepositoryFill[]
-  /** By name, those that do not answer, and why. */
+  /** The error message of each unreachable repository, by name. */
   silent: Record<string, string>
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
@@ -86,7 +87,7 @@ export interface Observations {
   waiting: Waiting[]
   /** Newest first. */
   runs: RunSeen[]
-  /** Of the last week, as far as Temporal knows them: those that failed, or lack something. */
+  /** The failed and degraded runs of the last week that Temporal still retains. */
   failures: RunSeen[]
   schedules: ScheduleSeen[]
   queues: QueueSeen[]
@@ -95,7 +96,7 @@ export interface Observations {
   certificates: CertificateSeen[]
   /** Records that cannot be trusted. */
   problems: { key: string; code?: string; message: string }[]
-  /** Why nothing is known of runs and schedules. */
+  /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */
   temporal?: string
   /** True if Temporal was not asked, as with `holdfast status --repo-only`. */
   isRepositoryOnly?: true
@@ -106,6 +107,7 @@ export interface Overview extends Observations, Verdict {
   sources: SourceOverview[]
 }
 
+/** The number of days in the backup history of a source. */
 export const DAYS = 91
 const SIZES = 20
 const DAY_MS = 86_400_000
@@ -114,7 +116,7 @@ export interface Known {
   driver: string
   freshness?: string | undefined
   objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
-  /** Of this source, newest first. */
+  /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
   runs: readonly RunSeen[]
   restoreSeconds?: number | undefined
@@ -173,7 +175,7 @@ function failedBackupOf(runs: readonly RunSeen[], points: readonly PointSummary[
 
 const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
-/** In the time zone of the server that shows them. */
+/** Returns the state of each day. Days begin at midnight in the local time zone. */
 function daysOf(points: readonly PointSummary[], runs: readonly RunSeen[], now: number): DayState[] {
   const days = Array.from({ length: DAYS }, (): DayState => 'none')
   const mark = (at: string, state: DayState) => {
@@ -187,6 +189,7 @@ function daysOf(points: readonly PointSummary[], runs: readonly RunSeen[], now: 
 }
 
 const RANK: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
+/** Returns the newest finished backup run of a source. `runs` must be sorted newest first. */
 export const lastBackupOf = (runs: readonly RunSeen[], source: string): RunSeen | undefined =>
   runs.find(({ type, about, endedAt }) => type === 'backup' && about === source && endedAt !== undefined)
 

@@ -1,4 +1,4 @@
-/** Recovery points with the repositories that have them: each is told once, however many copies of it there are. */
+/** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
 import type { Catalog } from '../catalog/catalog.ts'
 import type { Problem } from '../catalog/generations.ts'
 import type { PublishedManifest } from '../catalog/manifests.ts'
@@ -15,13 +15,14 @@ import { standingFailures } from '../core/proofs.ts'
 import type { Omission, PointSummary } from '../core/records.ts'
 import { fillOf, type RepositoryFill } from '../core/repository-fill.ts'
 
-/** Opens the catalogue of a repository by its name. */
+/** Opens the catalog of a repository by name. */
 export interface Repositories {
   catalog(repository: string): Promise<Catalog>
 }
 
+/** A recovery point with the repositories that hold it. */
 export type PlacedPoint = PointSummary & {
-  /** Of a source with copies: where it is, its own repository first. */
+  /** Set for sources with replicas. The source's own repository comes first. */
   repositories?: string[]
 }
 
@@ -30,26 +31,30 @@ export interface CopiesStatus {
   points: number
   newest?: string
   ageHours?: number
-  /** Copies whose proof failed, and no later one has cleared it. */
+  /** IDs of replicas whose failed verification no later verification has cleared. */
   failed?: string[]
   /** Present if a copy is overdue: the time (ISO 8601) since which the replica has been behind. */
   staleSince?: string
 }
 
+/** The result of {@link listRecoveryPoints}. */
 export interface Places {
   points: PlacedPoint[]
-  /** What cannot be trusted, and repositories that do not answer while another one has the same points. */
+  /** Untrusted records, and unreachable repositories that take part in replication. */
   problems: Problem[]
-  /** By source. */
+  /** The state of each replica repository, by source. */
   copies: Record<string, CopiesStatus[]>
-  /** Each repository that answered, with its limit; none where only one source was asked for. */
+  /** The usage and limits of each reachable repository. Empty if only one source was listed. */
   repositories: RepositoryFill[]
 }
 
-/** What earlier looks found, by repository: see Seen. */
+/** The cached results of earlier listings, by repository. */
 export type SeenPlaces = Map<string, Seen>
 
-/** Of one source, or of all. Throws where a repository does not answer of which there are no copies. */
+/**
+ * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if a repository without
+ * replication fails, or if all repositories fail.
+ */
 export async function surveyPlaces({ catalog }: Repositories, config: Config, source?: string, seen?: SeenPlaces): Promise<Places> {
   const own = source === undefined ? undefined : config.sources[source]
   const repositories = own ? repositoriesOf(own) : Object.keys(config.repositories)
@@ -84,7 +89,7 @@ export async function surveyPlaces({ catalog }: Repositories, config: Config, so
   }
 }
 
-/** Whether what is there is somewhere else as well. */
+/** Returns true if the repository belongs to a source that has replicas. */
 const isCopied = ({ sources }: Config, repository: string): boolean =>
   Object.values(sources).some((source) => copiesOf(source).length > 0 && repositoriesOf(source).includes(repository))
 
@@ -134,13 +139,16 @@ function copiesStatus(
 
 export interface PointPlace extends PublishedManifest {
   catalog: Catalog
-  /** Undefined for a source that the configuration does not know. */
+  /** Undefined if the source is not configured. */
   repository: string | undefined
-  /** Other repositories that have the point. */
+  /** The other repositories that hold the recovery point. */
   others: string[]
 }
 
-/** The point from the repository that is named, or from the first of its source's that has it. */
+/**
+ * Reads the manifest of a recovery point from `repository`, or from the first repository of the source that can provide it. If all fail,
+ * throws the first error.
+ */
 export async function openPoint(
   { catalog }: Repositories,
   config: Config,
@@ -175,7 +183,7 @@ export async function omissionsOf(
   return (await openPoint(repositories, config, { source, id })).manifest.omissions ?? []
 }
 
-/** How long the last verified restore of the point took, with its checks. */
+/** Returns the duration in seconds of the last successful test restore of a recovery point, including its checks. */
 export async function restoreSecondsOf(
   { catalog }: Repositories,
   config: Config,

@@ -3,6 +3,7 @@ import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/vocabulary.ts'
 
+/** A task queue that the configuration requires. */
 export interface Queue {
   queue: string
   /** The value of `holdfast worker --roles` that serves the queue. */
@@ -20,7 +21,7 @@ const ACTIVITIES = 2
 /** A worker polls at least once a minute. Temporal keeps listing a dead worker for five minutes. */
 const POLL_AGE_MS = 120_000
 
-/** Every queue that some run of this configuration needs. */
+/** Returns the task queues that runs of this configuration need. */
 export function queuesOf({ sources, failoverGroups }: Config): Queue[] {
   const all = Object.values(sources)
   const hosts = [

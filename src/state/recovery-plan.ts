@@ -1,12 +1,12 @@
-/** What a restore to a moment would take and lose. Pure. */
+/** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
 import type { Windows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 
 export interface RecoveryPlan {
-  /** Of what is restored: the moment itself, or the recovery point before it. */
+  /** The time that the restore reaches: the target time, or the creation time of an earlier recovery point. */
   restores_to: string
-  /** What was written after that, and before the moment that was asked for. */
+  /** The interval between `restores_to` and the target time. Writes in this interval are lost. */
   lost_seconds: number
   /** How long the last verified restore took. */
   restore_seconds?: number
@@ -21,7 +21,10 @@ export interface Recoverable {
   restoreSeconds?: number | undefined
 }
 
-/** Undefined where there is nothing from before the moment. */
+/**
+ * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the newest earlier
+ * recovery point, and prefers a verified one. Returns undefined if neither exists.
+ */
 export function recoveryPlan({ source, points, windows, restoreSeconds }: Recoverable, moment: string): RecoveryPlan | undefined {
   const at = Date.parse(moment)
   const before = points.filter(({ createdAt }) => Date.parse(createdAt) <= at).toSorted(newestFirst)

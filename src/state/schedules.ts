@@ -6,7 +6,7 @@ import { parseDates, parseSpan, stateAt } from '../core/windows.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 
 export interface ScheduleSeen {
-  /** Like `orders/full`: a source, set or failover group, and what is done. */
+  /** The name of a source, set or failover group and of the task, such as `orders/full`. */
   schedule: string
   /** The sources that the schedule works on. */
   sources: string[]
@@ -15,17 +15,17 @@ export interface ScheduleSeen {
   isPaused?: true
   /** Workflow ID of an unfinished run that made Temporal skip a later run. */
   blockedBy?: string
-  /** When it was due and did not run; absent where it did. */
+  /** The due time of a missed run, if any. */
   missedAt?: string
 }
 
-/** Spread, a busy worker and a server that was restarted make a run late, and are no reason to wake anybody. */
+/** Jitter, a busy worker or a server restart can delay a run. Delays up to this limit raise no alert. */
 const GRACE_MS = 3_600_000
 /** A skipped backup is reported as soon as the jitter of its schedule has passed. */
 const BACKUP_GRACE_MS = 60_000
 const BACKUPS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
-/** Of all schedules that the configuration wants; `there` is what Temporal has. */
+/** Returns the status of every configured schedule. `summaries` is Temporal's schedule listing, and `now` is in epoch milliseconds. */
 export async function lookAtSchedules(
   client: Pick<Client, 'schedule'>,
   config: Config,
@@ -93,7 +93,7 @@ function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSch
   return !stateAt({ open: open.map(parseSpan), closed: closed.map(parseDates), timezone }, new Date(due)).open
 }
 
-/** Most sources share a few calendars. */
+/** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */
 function createDue(now: number): (schedule: DesiredSchedule) => number | undefined {
   const known = new Map<string, number | undefined>()
   return ({ calendar, timezone }) => {

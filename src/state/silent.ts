@@ -5,16 +5,19 @@ import { messageOf } from '../core/errors.ts'
 import type { LogDrivers } from './log-gaps.ts'
 import type { Repositories } from './points.ts'
 
-/** By name, repositories that do not answer, and why. */
+/** The error message of each unreachable repository, by name. */
 export type Silent = ReadonlyMap<string, string>
 
-/** Nothing is known of a source whose repositories are all silent. */
+/** Returns true if all repositories of the source are unreachable. */
 export const isUnknown = (config: Config, silent: Silent, source: string): boolean => {
   const own = config.sources[source]
   return own !== undefined && repositoriesOf(own).every((name) => silent.has(name))
 }
 
-/** The same repositories, but one that does not answer is empty, and noted in `silent`. */
+/**
+ * Wraps the repositories so that an unreachable repository appears empty and is recorded in `silent`. The other repositories can then still
+ * be reported.
+ */
 export function tolerant({ catalog, repositoryDriver }: Repositories & LogDrivers, silent: Map<string, string>): Repositories & LogDrivers {
   return {
     repositoryDriver,

@@ -1,4 +1,4 @@
-/** How many recovery points a source has, how large, how old, how many of them proved; and what of that is alarming. Pure. */
+/** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
 import { bytesOf, seconds } from '../core/duration.ts'
 import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/points.ts'
@@ -7,12 +7,12 @@ import type { PointSummary } from '../core/records.ts'
 import { bytes } from '../core/readable.ts'
 import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
 
-/** Its fields have the names under which backup systems that people know publish them. */
+/** Statistics of a source. The field names follow the conventions of other backup systems. */
 export interface SourceStats {
   total_backups: number
-  /** Of the data, as often as it was captured. */
+  /** The sum of the uncompressed sizes of all recovery points. */
   total_size_bytes: number
-  /** In the repository, compressed, and what incrementals share only once. */
+  /** The compressed size in the repository. Data that incremental backups share counts once. */
   total_stored_bytes: number
   by_type: Record<string, number>
   oldest_backup: string | null
@@ -28,6 +28,7 @@ export interface Thresholds {
   autoVerify?: boolean | undefined
 }
 
+/** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */
 export function statsOf(points: readonly PointSummary[], thresholds: Thresholds = {}, now = Date.now()): SourceStats {
   const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
   const by_type: Record<string, number> = {}
@@ -48,9 +49,9 @@ export function statsOf(points: readonly PointSummary[], thresholds: Thresholds 
 }
 
 const CHANGED = 0.5
-/** Below this, shares say nothing. */
+/** Relative growth is not meaningful below this size. */
 const SMALL_BYTES = 1_000_000
-/** Increments are as large as what was written; the others have no rhythm. */
+/** Kinds without growth alerts. Incremental and differential sizes depend on the write volume, and the others are taken irregularly. */
 const UNEVEN: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
 
 function shrinkAlerts(points: readonly PointSummary[]): string[] {
@@ -58,7 +59,7 @@ function shrinkAlerts(points: readonly PointSummary[]): string[] {
   return shrink && points[0] ? [shrinkWarning(points[0].source, shrink)] : []
 }
 
-/** The newest point of each kind against the one before it. */
+/** Compares the size of the newest recovery point of each kind with its predecessor. */
 function growthAlerts(points: readonly PointSummary[]): string[] {
   const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !UNEVEN.includes(kind)))
   return [...kinds].flatMap((kind) => {
@@ -79,7 +80,7 @@ function alertsOf(stats: Omit<SourceStats, 'alerts'>, { freshness, sizeLimit, au
   const alerts: string[] = []
   if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > seconds(freshness)))
     alerts.push(`No backup in ${seconds(freshness) / 3600} hours!`)
-  // Where nothing is proved by itself, an unproved point is no surprise.
+  // Without automatic verification, unverified recovery points are expected.
   if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
   if (sizeLimit !== undefined && stored > bytesOf(sizeLimit)) alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)
   return alerts

@@ -1,4 +1,7 @@
-/** How a source stands: its newest points, whether they are good and fresh, what can be recovered. Pure. */
+/**
+ * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery objectives. Performs no
+ * I/O.
+ */
 import { seconds } from '../core/duration.ts'
 import type { Windows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
@@ -7,17 +10,18 @@ import type { PointSummary, Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
 import type { Standing } from './objectives.ts'
 
+/** The status of one source. `newest` and `newestGood` are the IDs of the newest and the newest verified recovery point. */
 export interface SourceStatus extends Standing {
   source: string
   points: number
   newest?: string
   ageHours?: number
   newestGood?: string
-  /** Points whose proof failed, and no later one has cleared it. */
+  /** IDs of recovery points whose failed verification no later verification has cleared. */
   failed?: string[]
-  /** A loss of data that nobody has accepted yet. */
+  /** A sudden drop in size that an operator has not accepted yet. */
   shrink?: Shrink
-  /** Absent where the source states no freshness. */
+  /** Absent if the source has no `freshness` setting. */
   fresh?: boolean
   window?: Windows
   windowProblem?: string

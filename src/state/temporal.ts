@@ -1,4 +1,4 @@
-/** What Temporal knows: runs, schedules, failover groups, and what waits for a person. */
+/** Reads runs, schedules, task queues and the state of failover groups from Temporal. */
 import type { Client, ScheduleSummary, WorkflowExecutionInfo } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { WORKFLOWS } from '../contract/inputs.ts'
@@ -13,15 +13,16 @@ import type { RunSeen } from './overview.ts'
 import { inspectQueues, type QueueSeen } from './queues.ts'
 import { lookAtSchedules, type ScheduleSeen } from './schedules.ts'
 
-/** Runs of Holdfast, but for what only tells of the others each minute. */
+/** Excludes `notify`, which runs every minute and only reports on other runs. */
 const TYPES = Object.keys(WORKFLOWS).filter((type) => type !== 'notify')
+/** The Temporal list filter for the runs that users see. */
 export const SHOWN = typesQuery(TYPES)
-/** So frequent that they would crowd out all others. */
+/** These types are listed separately, because their frequent runs would displace all others. */
 const FREQUENT = ['walSwitch', 'backupWhenDue']
 const APART = [TYPES.filter((type) => !FREQUENT.includes(type)), FREQUENT].map(typesQuery)
-/** Runs that are read. */
+/** The maximum number of runs per query. */
 const RUNS = 500
-/** A worker answers a query within moments; where none does, the server would keep the question for long. */
+/** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
 const ANSWER_MS = 3_000
 /** A server that accepts connections but does not answer counts as unreachable after this time. */
 const DEADLINE_MS = 60_000
@@ -30,7 +31,7 @@ function typesQuery(types: readonly string[]): string {
   return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
 }
 
-/** What ended badly within a week. A group that is not ready says so itself, each time that it is checked. */
+/** Selects failed, timed-out and degraded runs. Readiness checks are excluded, because the state of their failover group reports them. */
 const FAILED = `${SHOWN} AND WorkflowType != 'evaluateReadiness' AND (ExecutionStatus = 'Failed' OR ExecutionStatus = 'TimedOut' OR ${SEARCH_ATTRIBUTES.outcome.name} = 'degraded')`
 const WEEK_MS = 7 * 86_400_000
 const FAILURES = 50
@@ -39,11 +40,11 @@ type Readiness = WorkflowResult<'evaluateReadiness'>
 
 export interface Runs {
   seen: RunSeen[]
-  /** Those of the last week that failed, or lack something. */
+  /** The failed and degraded runs of the last week. */
   failures: RunSeen[]
   groups: GroupOverview[]
   waiting: Waiting[]
-  /** When each source is backed up next. */
+  /** The time of the next backup, by source. */
   next: Map<string, string>
   schedules: ScheduleSeen[]
   queues: QueueSeen[]
@@ -57,7 +58,10 @@ export function noRuns({ failoverGroups }: Config): Runs {
   return { seen: [], failures: [], next: new Map(), schedules: [], queues: [], groups, waiting: [] }
 }
 
-/** Gives a function that looks anew each time. Temporal out of reach is part of the answer: what the repositories say is what matters then. */
+/**
+ * Returns a function that reads the current state from Temporal. An unreachable server is reported in `unreachable` instead of thrown, so
+ * that the state of the repositories can still be shown.
+ */
 export function createLookAtTemporal(connect: () => Promise<Client>, config: Config): (now: number) => Promise<Runs> {
   const plans = createMemory<Readiness>()
   const reports = createMemory<Partial<LastSwitch>>()
@@ -82,7 +86,7 @@ export function createLookAtTemporal(connect: () => Promise<Client>, config: Con
       const change = own.find(isEndedSwitch)
       const resultOf = (id: string) => workflow.getHandle(id).result()
       const plan = check && (await plans(group, check.workflowId, () => resultOf(check.workflowId) as Promise<Readiness>))
-      // The next one has the same id.
+      // Cache by start time, because all failovers of a group share one workflow ID.
       const report =
         change && (await reports(group, change.startedAt, () => resultOf(change.workflowId).then(sitesAndApprovals, () => ({}))))
       return groupOverviewOf(group, seen, { plan, report })
@@ -116,13 +120,13 @@ function sitesAndApprovals(result: WorkflowResult<'failover' | 'failback'>): Par
   return { from, to, approvals: result.approvals }
 }
 
-/** What it waits for; without a worker that answers, only that it waits. */
+/** Queries what a run waits for. If no worker answers, the result has no details. */
 async function lookAtWaiting({ connection, workflow }: Client, run: RunSeen): Promise<Waiting> {
   const ask = () => workflow.getHandle(run.workflowId).query(viewQuery)
   return waitingOf(run, await connection.withDeadline(Date.now() + ANSWER_MS, ask).catch(() => undefined))
 }
 
-/** Newest first. */
+/** Returns up to `limit` runs that match a Temporal list filter, newest first. */
 export async function listRuns({ workflow }: Client, query: string, limit: number): Promise<RunSeen[]> {
   const runs: RunSeen[] = []
   for await (const run of workflow.list({ query })) if (runs.push(seenOf(run)) === limit) break
@@ -150,7 +154,7 @@ function outcomeOf(status: string, said?: string, phase?: string): RunSeen['outc
   return (status === 'FAILED' && said !== 'aborted') || status === 'TIMED_OUT' ? 'failed' : 'cancelled'
 }
 
-/** Ids are `holdfast/<source>/<name>`, as `holdfast apply` makes them. */
+/** Returns the next backup time of each source. `holdfast apply` creates schedule IDs of the form `holdfast/<source>/<name>`. */
 function nextBackups(schedules: readonly ScheduleSummary[]): Map<string, string> {
   const next = new Map<string, string>()
   for (const { scheduleId, action, info, state } of schedules) {

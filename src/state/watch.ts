@@ -1,26 +1,32 @@
-/** A state that is expensive to read, read once for all who ask, and anew for as long as somebody looks. */
+/** Provides caches for state that is expensive to read. */
 import { setTimeout as delay } from 'node:timers/promises'
 
+/** A cached value that all readers share. It is refreshed in the background while it has listeners. */
 export interface Watched<T> {
-  /** The last that is known; waits only where nothing is known yet, or where it is too old to be shown. */
+  /** Returns the cached value. Waits for a refresh if the value is missing or expired, and waits briefly if a refresh is merely due. */
   read(): Promise<T>
-  /** Told of each new state until it is called off. */
+  /** Calls the listener after each refresh. Returns a function that unsubscribes. */
   watch(listener: (state: T) => void): () => void
-  /** Something has changed since this moment: a state from before it is not shown again. */
+  /** Invalidates a value whose read began before `since`, in epoch milliseconds. */
   expire(since: number): void
   close(): void
 }
 
-/** A look that takes long is rare: one that takes a second is followed by 20 without any. */
+/** The pause between refreshes is this multiple of the duration of a refresh, so that slow reads are rare. */
 const REST = 20
 const LONGEST_REST_MS = 300_000
-/** A state is too old to be shown after as many times as long. */
+/** A value expires after this many pauses. */
 const OLD = 4
 
-/** How long a reader waits for a new state where an old one is known. */
+/** How long a reader waits for a refresh before it receives the previous value. */
 const PATIENCE_MS = 2_000
 
-/** `isWhole` says whether a look found everything: one that did not, as while a server starts, is made again soon. */
+/**
+ * Creates a cache around `load`.
+ *
+ * @param everyMs - The minimum pause between refreshes.
+ * @param isComplete - If it returns false, for example while a server starts, the next refresh follows after the minimum pause.
+ */
 export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhole: (state: T) => boolean = () => true): Watched<T> {
   const listeners = new Set<(state: T) => void>()
   let last: { state: T; at: number; begun: number } | undefined
@@ -35,14 +41,14 @@ export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhol
     try {
       const state = await look()
       last = { state, at: Date.now(), begun: started }
-      // One slow look says little: the first reads everything, often while the machine is busy starting.
+      // Use the faster of the last two refreshes. The first one reads everything, often while the machine is still starting.
       const usualMs = Math.min(tookMs, last.at - started)
       tookMs = last.at - started
       restMs = isWhole(state) ? Math.min(LONGEST_REST_MS, Math.max(everyMs, REST * usualMs)) : everyMs
       for (const listener of listeners) listener(state)
       return state
     } catch (error) {
-      // What was known before says nothing while nobody can look.
+      // Drop the cached value, because it can no longer be confirmed.
       last = undefined
       throw error
     }
@@ -63,11 +69,11 @@ export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhol
       const isOutdated = () => last !== undefined && last.begun < changedAt
       if (!last || isOutdated() || age > OLD * restMs) {
         const state = await lookOnce()
-        // It may have begun before the change.
+        // The shared refresh may have started before the invalidation.
         return isOutdated() ? lookOnce() : state
       }
       const { state } = last
-      // Most looks are quick, and then nobody is shown what is old.
+      // Most refreshes are fast, so a short wait usually avoids returning a stale value.
       return age > restMs ? Promise.race([lookOnce(), delay(PATIENCE_MS, state, { ref: false })]) : state
     },
     watch(listener) {

@@ -8,11 +8,12 @@ export function encodeCrc32(value: number): string {
   return bytes.toString('base64')
 }
 
+/** Returns the CRC32 in the form that stores use: the big-endian value in base64. */
 export function crc32Of(bytes: Buffer): string {
   return encodeCrc32(crc32(bytes))
 }
 
-/** Size and CRC32 of everything that the stream gives. */
+/** Consumes a stream and returns its size in bytes and its CRC32. */
 export async function measure(stream: Readable): Promise<{ size: number; crc32: string }> {
   let size = 0
   let value = 0

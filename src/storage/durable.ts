@@ -1,8 +1,8 @@
-/** Small files and names that outlive a crash of the machine, not only of the process. */
+/** Writes, renames and removes small local files so that the change survives a machine crash. */
 import { open, readFile, rename, rm } from 'node:fs/promises'
 import { dirname } from 'node:path'
 
-/** A name survives a crash once its folder is synced. */
+/** Calls fsync on a directory, which makes its created, renamed and removed entries durable. */
 export async function syncFolder(path: string): Promise<void> {
   const folder = await open(path, 'r')
   try {
@@ -12,7 +12,10 @@ export async function syncFolder(path: string): Promise<void> {
   }
 }
 
-/** Writes a file to the disk, not only to the page cache; its name needs its folder synced. `flags` as of open(2). */
+/**
+ * Writes a file and calls fsync on it. The directory entry is durable only after `syncFolder`. With the flag `wx`, it throws EEXIST if the
+ * file exists.
+ */
 export async function writeSynced(path: string, body: Buffer | string, mode: number, flags: 'w' | 'wx' = 'w'): Promise<void> {
   const file = await open(path, flags, mode)
   try {
@@ -23,7 +26,7 @@ export async function writeSynced(path: string, body: Buffer | string, mode: num
   }
 }
 
-/** Whole or not at all. */
+/** Replaces a file atomically and durably, through the temporary file `<path>.new`. */
 export async function writeDurably(path: string, text: string, mode = 0o600): Promise<void> {
   const fresh = `${path}.new`
   await rm(fresh, { force: true })
@@ -31,18 +34,20 @@ export async function writeDurably(path: string, text: string, mode = 0o600): Pr
   await renameDurably(fresh, path)
 }
 
+/** Renames a file or directory and calls fsync on both parent directories. */
 export async function renameDurably(from: string, to: string): Promise<void> {
   await rename(from, to)
   await syncFolder(dirname(to))
   if (dirname(from) !== dirname(to)) await syncFolder(dirname(from))
 }
 
+/** Removes a file if it exists, and calls fsync on its directory. */
 export async function removeDurably(path: string): Promise<void> {
   await rm(path, { force: true })
   await syncFolder(dirname(path))
 }
 
-/** Undefined where there is no such file. */
+/** Parses a JSON file without validating it. Returns undefined if the file is missing. */
 export async function readJson<T>(path: string): Promise<T | undefined> {
   const text = await readFile(path, 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined

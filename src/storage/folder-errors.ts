@@ -8,7 +8,7 @@ const CODES: Record<string, ErrorCode> = {
   ENOSPC: 'SPACE_SHORT',
   EDQUOT: 'SPACE_SHORT',
   ENOENT: 'NOT_FOUND',
-  // A name that is a file here and a folder there.
+  // A path is used both as a file and as a directory.
   ENOTDIR: 'STORE_CONFLICT',
   EISDIR: 'STORE_CONFLICT',
   EEXIST: 'STORE_CONFLICT',
@@ -20,7 +20,7 @@ export function hasCode(error: unknown, ...codes: string[]): boolean {
   return error instanceof Error && 'code' in error && codes.includes(String(error.code))
 }
 
-/** The error with the code that the layers above know; anything of Holdfast's own is given back as it is. */
+/** Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged. */
 export function folderProblem(error: unknown, action: string, object: string, next?: string): unknown {
   if (error instanceof HoldfastError || (error instanceof Error && error.name === 'AbortError')) return error
   const found = Object.keys(CODES).find((name) => hasCode(error, name))

@@ -7,10 +7,11 @@ import { UPLOADS } from './folder-place.ts'
 import { compareKeys } from './keys.ts'
 import type { ObjectInfo } from './store.ts'
 
-/** A folder with more entries is listed by `find`, which takes a tenth of the CPU time that Node takes for the same files. */
+/** A directory with more entries is listed with `find`, which needs a tenth of the CPU time that Node needs. */
 const MANY = 64
 const MOST_BYTES = 256 * 1024 * 1024
 
+/** Lists the files whose keys start with `prefix`, in key order like S3. */
 export function listFiles(root: string, prefix: string): AsyncIterable<ObjectInfo> {
   const below = prefix.slice(0, prefix.lastIndexOf('/') + 1)
   return walk(root, below, prefix)
@@ -50,7 +51,7 @@ async function entries(root: string, below: string): Promise<{ key: string; fold
   }
 }
 
-/** Undefined where `find` is missing, is not GNU's or meets an error: the walk then says what is wrong, in Holdfast's words. */
+/** Lists files with GNU `find`. Returns undefined if `find` is unavailable or fails, so that the caller falls back to a directory walk. */
 async function findFiles(root: string, below: string): Promise<ObjectInfo[] | undefined> {
   const args = [`./${below}`, '-ignore_readdir_race', '-path', `./${UPLOADS}`, '-prune', '-o', '-type', 'f', '-printf', '%s %T@ %p\\0']
   const command = { program: 'find', args, cwd: root, env: { LC_ALL: 'C' } }
@@ -66,7 +67,7 @@ async function findFiles(root: string, below: string): Promise<ObjectInfo[] | un
 function infoOf(line: string): ObjectInfo {
   const [afterSize, afterTime] = [line.indexOf(' '), line.indexOf(' ', line.indexOf(' ') + 1)]
   const [seconds = '', fraction = ''] = line.slice(afterSize + 1, afterTime).split('.')
-  // Rounded as Node rounds: the time of a file is the same, whichever way it is listed.
+  // Round as Node does, so that both listing methods give the same modification time.
   const modified = new Date(Math.round(Number(seconds) * 1000 + Number(fraction.slice(0, 9)) / 1e6))
   return { key: line.slice(afterTime + './ '.length), size: Number(line.slice(0, afterSize)), modified }
 }

@@ -5,16 +5,17 @@ import { dirname, join } from 'node:path'
 import { syncFolder, writeSynced } from './durable.ts'
 import { hasCode } from './folder-errors.ts'
 
+/** Moves complete files to their final path atomically and durably. With `ifAbsent`, an existing file is kept. */
 export interface Placer {
-  /** Writes the bytes aside and places them. */
+  /** Writes the bytes to a staging file and publishes that file. */
   write(target: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  /** Places a file that is written and synced; it keeps its old name as well when linked. */
+  /** Publishes a file that is already synced. With `ifAbsent`, it uses a hard link, so the staging path remains. */
   place(file: string, target: string, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  /** Removes what writes left that a crash cut short: no reader has ever seen it. */
+  /** Removes staging files older than a day, which crashed writers left behind. */
   sweep(): Promise<void>
 }
 
-/** Below the root, never shown by list: no key can begin with a dot. */
+/** The staging directory in the root. It cannot collide with an object, because keys cannot start with a dot. */
 export const UPLOADS = '.uploads'
 const PREFIX = 'put-'
 const STALE_MS = 24 * 3600 * 1000
@@ -24,12 +25,12 @@ export function createPlacer(root: string): Placer {
 
   const place: Placer['place'] = async (file, target, options) => {
     for (;;) {
-      // Throws if the repository was removed, before placeOnce would create its folder again.
+      // Throws if the repository was removed. Otherwise, `publishFile` would create its directory again.
       await stat(file)
       try {
         return await placeOnce(root, file, target, options)
       } catch (error) {
-        // A delete beside us took the empty folder away: make it again, unless it is the store that is gone.
+        // A concurrent delete may have removed the empty parent directory. Retry in that case.
         if (!hasCode(error, 'ENOENT')) throw error
       }
     }
@@ -65,7 +66,7 @@ async function placeOnce(root: string, file: string, target: string, { ifAbsent 
     if (ifAbsent && hasCode(error, 'EEXIST')) return 'exists'
     throw error
   }
-  // Gone again: what was placed has been deleted since, which is no failure of the writer.
+  // ENOENT means that the published file was already deleted again, which is not a write failure.
   await syncFolder(dirname(target)).catch((error: unknown) => {
     if (!hasCode(error, 'ENOENT')) throw error
   })

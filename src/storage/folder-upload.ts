@@ -14,6 +14,7 @@ import type { PendingUpload, Upload } from './store.ts'
 const ABOUT = 'upload.json'
 const ID = /^[0-9]{13}-[0-9a-f]{16}$/
 
+/** Multipart uploads. Parts are staged as files, then concatenated and linked to the object's path. */
 export interface Uploads {
   start(key: string, target: string): Promise<Upload>
   pending(prefix: string): AsyncIterable<PendingUpload>
@@ -58,7 +59,7 @@ async function about(dir: string, id: string): Promise<PendingUpload | undefined
     const { key, started } = JSON.parse(text) as { key: string; started: string }
     return { key, id, started: new Date(started) }
   }
-  // Cut short between the folder and its first file: whoever lists everything may still sweep it.
+  // The upload was interrupted before its metadata was written. With an empty key, it appears only in a listing of all uploads.
   const found = await stat(dir).catch(() => undefined)
   return found && { key: '', id, started: found.mtime }
 }
@@ -115,7 +116,10 @@ function createUpload({ key, id, dir, target, store, placer, abort }: UploadCont
   }
 }
 
-/** Appends each part to the first and removes it, so that the disk never holds the object twice; measures what the disk gives back. */
+/**
+ * Concatenates the parts and deletes each one once appended, so that the disk never holds the object twice. Returns the size and CRC32 as
+ * read back from the file.
+ */
 async function joinParts(files: string[], whole: string): Promise<{ size: number; crc32: string }> {
   const [first, ...rest] = files
   if (first) await rename(first, whole)

@@ -1,6 +1,8 @@
 /**
- * A store in a folder of a file system. An object is written aside, synced, and linked to its name: the link fails where
- * the name is taken, so nothing is ever overwritten by accident and no reader sees half of it.
+ * A store in a local directory.
+ *
+ * An object is written to a staging file, synced, and then linked to its final path. The link fails if the path exists, so nothing is
+ * overwritten by accident and readers never see a partial object.
  */
 import { createReadStream } from 'node:fs'
 import { open, rm, rmdir, stat } from 'node:fs/promises'
@@ -13,7 +15,7 @@ import { checkKey } from './keys.ts'
 import { notFound } from './problems.ts'
 import type { Store } from './store.ts'
 
-/** Opens the folder, which must exist: a repository on a disk that is not mounted must not begin anew beside it. */
+/** Opens the store. The directory must exist, so that an unmounted disk is not silently replaced by a new, empty repository. */
 export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`

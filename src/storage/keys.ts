@@ -4,7 +4,11 @@ import { HoldfastError } from '../core/errors.ts'
 const MAX_KEY = 900
 const MAX_SEGMENT = 250
 
-/** Throws INPUT_INVALID for a key that one of the stores could not keep, or that would leave the repository's root. */
+/**
+ * Checks that a key is valid as an S3 object name, as a file path and as a line of a listing.
+ *
+ * @throws INPUT_INVALID if some store cannot hold the key, or if it would escape the repository's root.
+ */
 export function checkKey(key: string): void {
   const problem = problemOf(key)
   if (problem)
@@ -24,7 +28,7 @@ function problemOf(key: string): string | undefined {
   return undefined
 }
 
-/** Orders keys as S3 lists them: by bytes. */
+/** Compares keys in byte order, as S3 lists them. */
 export function compareKeys(a: string, b: string): number {
   return a < b ? -1 : a > b ? 1 : 0
 }

@@ -1,4 +1,4 @@
-/** A store in memory that keeps every promise of store.ts; the tests of the layers above run on it. */
+/** An in-memory implementation of `Store` for tests. */
 import { Readable } from 'node:stream'
 import { crc32Of } from './crc.ts'
 import { checkKey, compareKeys } from './keys.ts'
@@ -17,9 +17,9 @@ interface Pending {
 }
 
 export interface MemoryStore extends Store {
-  /** Objects that delete answers `locked` for, as under object lock; tests add keys. */
+  /** Keys for which `delete` returns `locked`. Tests add keys to simulate object lock. */
   readonly locked: Set<string>
-  /** Changes the bytes behind the store's back, as damage or an intruder would. */
+  /** Replaces an object's bytes directly, to simulate corruption or tampering. */
   overwrite(key: string, body: Buffer): void
 }
 

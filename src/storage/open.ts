@@ -1,4 +1,4 @@
-/** The store of a repository of the config, with its secrets resolved and its retries around it. */
+/** Opens and initializes the store of a configured repository, with secrets resolved and retries enabled. */
 import type { RepositoryConfig } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import { HoldfastError } from '../core/errors.ts'
@@ -17,7 +17,7 @@ export async function openStore(name: string, config: RepositoryConfig, tries?: 
   return guardWrites(await openUnguardedStore(config, tries), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
 }
 
-/** Opens a repository without the check of its ID. Only for creating or reading that ID. */
+/** Opens a repository without checking its ID. Use it only to create or read that ID. */
 export async function openUnguardedStore(config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
   return createRetryingStore(await openBare(config), tries)
 }
@@ -25,7 +25,7 @@ export async function openUnguardedStore(config: RepositoryConfig, tries?: TryOp
 async function openBare(config: RepositoryConfig): Promise<Store> {
   if (config.type === 'folder') return createFolderStore(config.path)
   if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
-  // Its client takes longer to load than a small object to store.
+  // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
   const { createS3Store } = await import('./s3.ts')
   return createS3Store({ ...config, credentials: await credentialsOf(config) })
 }

@@ -1,4 +1,4 @@
-/** Tries what Holdfast relies on in a store, with objects of its own that it removes again: doctor shows the findings. */
+/** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
 import { randomBytes } from 'node:crypto'
 import { type ErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import type { Finding } from '../drivers/driver.ts'
@@ -13,7 +13,7 @@ interface Probe {
 interface Outcome {
   ok: boolean
   detail: string
-  /** Overrides the advice of the probe. */
+  /** Overrides the probe's default hint. */
   next?: string
 }
 
@@ -106,7 +106,10 @@ const PROBES: Probe[] = [
   },
 ]
 
-/** Runs every probe; one that throws is a finding, not an error. */
+/**
+ * Runs every probe with temporary objects below `holdfast/probe/`, and deletes them afterwards. An error in a probe is returned as a failed
+ * check.
+ */
 export async function probeStore(store: Store): Promise<Finding[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
   const findings: Finding[] = []
@@ -125,7 +128,7 @@ function outcomeOfError(error: unknown): Outcome {
   return { ...ill(messageOf(error)), ...(isUnsupported && { next: error.next }) }
 }
 
-/** True where it fails for this very reason; any other failure is the finding. */
+/** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
 async function isRefused(work: Promise<unknown>, code: ErrorCode): Promise<boolean> {
   try {
     await work
@@ -141,7 +144,7 @@ async function listed(store: Store, key: string): Promise<boolean> {
   return false
 }
 
-/** Two parts, of which the first is as small as the store allows; leaves no upload behind. */
+/** Uploads two small random parts and returns their bytes. Aborts the upload on failure. */
 async function upload(store: Store, key: string, crc32?: string): Promise<Buffer> {
   const parts = [randomBytes(Math.max(store.minPartBytes, 1000)), randomBytes(1000)]
   const whole = Buffer.concat(parts)

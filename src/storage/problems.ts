@@ -5,7 +5,7 @@ export function notFound(store: string, key: string, cause?: unknown): HoldfastE
   return new HoldfastError('NOT_FOUND', `${store} has no object ${key}`, { object: key, cause })
 }
 
-/** The parts are no longer there: completed, aborted or swept. */
+/** Creates the error for an upload that was already completed or aborted. */
 export function uploadGone(store: string, key: string, cause?: unknown): HoldfastError {
   return new HoldfastError(
     'NOT_FOUND',
@@ -19,7 +19,6 @@ export function uploadGone(store: string, key: string, cause?: unknown): Holdfas
   )
 }
 
-/** There is an object at the key already. */
 export function conflict(key: string, cause?: unknown): HoldfastError {
   return new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: the repository already has an object there; it was kept`, {
     object: key,
@@ -27,7 +26,7 @@ export function conflict(key: string, cause?: unknown): HoldfastError {
   })
 }
 
-/** What arrived is not what was sent. */
+/** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */
 export function unlike(
   key: string,
   arrived: { size: number; crc32: string | undefined },

@@ -1,11 +1,13 @@
 /**
- * The repository ID: a random name that is stored in the repository and in the configuration. Writers compare the two, so that
- * an empty mount point, another disk or a mistyped bucket is never taken for the repository. Readers ignore it.
+ * Guards writes with the repository ID, a random value that is stored in both the repository and the configuration.
+ *
+ * Writers compare the two, so that an empty mount point, another disk or a mistyped bucket is never mistaken for the repository. Readers
+ * ignore the ID.
  */
 import { HoldfastError } from '../core/errors.ts'
 import { type Reader, readAll, type Store, type Upload } from './store.ts'
 
-/** At the top of the repository, so that creating it makes no folder that another user could not write to. */
+/** The key is at the top level, so that writing it creates no directory that another user could not write to. */
 export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
 
 /** The repository that a writer expects to find in a store. */

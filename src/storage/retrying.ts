@@ -1,7 +1,4 @@
-/**
- * Retries what a store says may succeed later, with a clear end. Here also lives what only a second try can meet: the
- * first one succeeded and its reply was lost.
- */
+/** Wraps a store with retries for transient errors, including the case that an attempt succeeded but its response was lost. */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../core/errors.ts'
 import { allowSilence, watchRequest } from '../process/watchdog.ts'
@@ -9,7 +6,7 @@ import { measure } from './crc.ts'
 import { type Classes, type ObjectInfo, readAll, type Store, type Upload } from './store.ts'
 import { type BeginTries, createTries, type TryOptions } from './tries.ts'
 
-/** A store may read the whole object again to complete an upload, and says nothing meanwhile. It is allowed 10 MB/s. */
+/** Extra time allowed for completing an upload, at 10 MB/s. A store may read the whole object again without reporting progress. */
 const COMPLETE_BYTES_PER_MS = 10_000
 
 export function createRetryingStore(store: Store, options: TryOptions = {}): Store {
@@ -76,7 +73,7 @@ async function attempt<T>(begin: BeginTries, what: string, call: (number: number
   }
 }
 
-/** A listing that begins anew after a failure and leaves out what it has given already. */
+/** Restarts a listing after a failure and skips the items that it has already yielded. */
 async function* goOn<T>(begin: BeginTries, what: string, open: () => AsyncIterable<T>, nameOf: (item: T) => string): AsyncIterable<T> {
   const tries = begin(what)
   const given = new Set<string>()
@@ -95,7 +92,7 @@ async function* goOn<T>(begin: BeginTries, what: string, open: () => AsyncIterab
   }
 }
 
-/** A download that goes on where the connection was lost. */
+/** Opens a download that resumes from the current offset after a lost connection. */
 async function getOn(
   store: Store,
   begin: BeginTries,
@@ -103,7 +100,7 @@ async function getOn(
   { signal, start = 0 }: { signal?: AbortSignal; start?: number } = {},
 ): Promise<Readable> {
   let current = await attempt(begin, `read ${key}`, () => store.get(key, { signal, start }), signal)
-  // Whoever reads it sees its error; one that comes before, as of a signal, must not end the process.
+  // Consumers still receive errors. This handler keeps an early error, such as an abort, from crashing the process.
   current.on('error', () => {})
   let at = start
 
@@ -125,7 +122,7 @@ async function getOn(
   }
 
   const stream = Readable.from(bytes(), { objectMode: false, signal, highWaterMark: 1024 * 1024 })
-  // Without it a reader that leaves would wait for a connection that says nothing any more.
+  // Without this, a consumer that stops reading would wait for a stalled connection.
   stream.once('close', () => current.destroy())
   return stream
 }
@@ -150,7 +147,7 @@ function retryingUpload(store: Store, begin: BeginTries, upload: Upload): Upload
   }
 }
 
-/** What a store says to the second `complete` of an upload whose first one succeeded unseen. */
+/** Returns true for the errors that a repeated `complete` gets if the first call succeeded but its response was lost. */
 function isAnswered(error: unknown): boolean {
   return error instanceof HoldfastError && (error.code === 'STORE_CONFLICT' || error.code === 'NOT_FOUND')
 }

@@ -1,4 +1,7 @@
-/** Objects moved between the classes of S3: it has no call for that, so each is copied onto itself, by the store alone. */
+/**
+ * Changes the storage class of S3 objects and retrieves archived ones. S3 changes the class by a server-side copy of the object onto
+ * itself.
+ */
 import {
   AbortMultipartUploadCommand,
   CopyObjectCommand,
@@ -16,7 +19,7 @@ import { headOrNone, infoOf, isLocked } from './s3-head.ts'
 import type { S3Context } from './s3-upload.ts'
 import type { Classes } from './store.ts'
 
-/** S3 copies up to 5 GB in one call; in parts no call lasts so long that its connection is taken for dead. */
+/** S3 can copy 5 GB in one request, but smaller parts keep each request from reaching the idle timeout. */
 const PART_BYTES = 512 * 1024 * 1024
 
 interface Copying {
@@ -37,9 +40,9 @@ export function createS3Classes(context: S3Context, partBytes = PART_BYTES): Cla
         await removeReplaced(context, key, found)
         return 'there'
       }
-      // Its version would stay beside the copy, and cost as much as ever.
+      // The locked version would remain next to the copy and still be billed.
       if (isLocked(found)) return 'locked'
-      // The commands know the classes of their day only.
+      // The cast allows storage classes that are newer than the SDK's types.
       const copying = { key, found, StorageClass: storageClass as 'STANDARD', partBytes, signal }
       await ((found.ContentLength ?? 0) > partBytes ? copyParts : copyWhole)(context, copying).catch((error: unknown) => {
         throw signal?.aborted ? signal.reason : problem(error, `move to ${storageClass}`, key)
@@ -57,7 +60,7 @@ export function createS3Classes(context: S3Context, partBytes = PART_BYTES): Cla
       try {
         await client.send(new RestoreObjectCommand({ Bucket: bucket, Key: full(key), RestoreRequest }))
       } catch (error) {
-        // Somebody asked since we looked.
+        // Another caller may have requested the retrieval since the HEAD request.
         if (factsOf(error).name !== 'RestoreAlreadyInProgress') throw problem(error, 'thaw', key)
       }
     },
@@ -97,14 +100,14 @@ async function copyParts(context: S3Context, { key, found, StorageClass, partByt
   })
 }
 
-/** Of a try that was killed: nothing else uploads to where an artifact stands. */
+/** Aborts the uploads of killed attempts. No other writer uploads to the key of an existing artifact. */
 async function abortEarlier({ client, bucket, full }: S3Context, key: string): Promise<void> {
   const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: full(key) }))
   for (const { Key, UploadId } of Uploads)
     if (Key === full(key)) await client.send(new AbortMultipartUploadCommand({ Bucket: bucket, Key, UploadId }))
 }
 
-/** Nothing of the object from before is removed where it came out otherwise. */
+/** Throws INTEGRITY if the copy differs from the original. Call it before deleting the previous version. */
 function refuseOther({ name }: S3Context, key: string, before: HeadObjectCommandOutput, now: HeadObjectCommandOutput | undefined): void {
   const [was, is] = [infoOf(key, before), now && infoOf(key, now)]
   const compares = was.crc32 !== undefined && is?.crc32 !== undefined
@@ -120,8 +123,8 @@ function refuseOther({ name }: S3Context, key: string, before: HeadObjectCommand
 }
 
 /**
- * What copies replaced, where the bucket keeps versions. It goes only where it is older than what stands there now, and is what
- * this try copied, or by its checksum the same: below a bad object may lie the good one that it was written over.
+ * In a versioned bucket, deletes the older versions that a class change replaced. A version is deleted only if this attempt copied it or
+ * its checksum matches, because an older version may be the intact original of an overwritten object.
  */
 async function removeReplaced(
   context: S3Context,
@@ -136,7 +139,7 @@ async function removeReplaced(
     const { Versions = [] } = await client.send(new ListObjectVersionsCommand({ Bucket: object.Bucket, Prefix: object.Key }))
     const own = Versions.filter(({ Key }) => Key === object.Key)
     const current = own.findIndex(({ VersionId }) => VersionId === now.VersionId)
-    // S3 lists the newest first. What is newer than ours, another try has just made.
+    // S3 lists versions newest first. Versions newer than ours belong to a concurrent attempt.
     for (const { VersionId, Size } of current < 0 ? [] : own.slice(current + 1)) {
       if (Size !== now.ContentLength || VersionId === undefined) continue
       const version = { ...object, VersionId }
@@ -147,7 +150,7 @@ async function removeReplaced(
   }
 }
 
-/** Without a checksum on both sides nobody can say so. */
+/** Returns true only if both versions have a CRC32 and the values are equal. */
 async function isSame(
   { client }: S3Context,
   key: string,

@@ -1,4 +1,4 @@
-/** The S3 client as a store needs it: no retries of its own, whole objects' checksums, errors instead of endless waits. */
+/** Configures the AWS S3 client, adapts its requests to the features of S3-compatible stores, and translates its errors. */
 import { readFileSync } from 'node:fs'
 import { S3Client } from '@aws-sdk/client-s3'
 import { HoldfastError, messageOf } from '../core/errors.ts'
@@ -9,24 +9,29 @@ export interface S3Options {
   endpoint?: string
   prefix: string
   caFile?: string
-  /** Without it the SDK looks where AWS's own tools look: environment, profile, instance role. */
+  /** If absent, the SDK uses its default chain: environment, profile, instance role. */
   credentials?: { accessKeyId: string; secretAccessKey: string }
   storageClass?: string
   /** If false, no checksum headers are sent, and the request signature covers the data instead. True by default. */
   checksums?: boolean
   /** `native` sends `If-None-Match`, `emulated` checks before and after a create-only write, and `auto`, the default, does both. */
   conditionalWrites?: 'auto' | 'native' | 'emulated'
-  /** Parts in flight at once; a few sockets more are kept for small requests. */
+  /** Number of concurrent part uploads; 4 by default. The pool has 12 more sockets for small requests. */
   uploads?: number
-  /** A connection that carries nothing for so long is an error; 60 s by default. */
+  /** Socket idle timeout; 60 s by default. */
   idleMs?: number
-  /** What is larger is moved to another storage class in parts of this size; 512 MB by default. */
+  /** Larger objects change their storage class in parts of this size; 512 MiB by default. */
   copyPartBytes?: number
 }
 
 const CONNECT_MS = 10_000
 const IDLE_MS = 60_000
 
+/**
+ * Creates an S3 client with connection and idle timeouts. The SDK's own retries and automatic checksums are disabled.
+ *
+ * @throws CONFIG_INVALID if `caFile` cannot be read.
+ */
 export function createS3Client(options: S3Options): S3Client {
   const agent = { keepAlive: true, maxSockets: (options.uploads ?? 4) + 12 }
   const client = new S3Client({
@@ -52,7 +57,10 @@ export function createS3Client(options: S3Options): S3Client {
 export const hasUnsignedParts = ({ endpoint, checksums }: Pick<S3Options, 'endpoint' | 'checksums'>): boolean =>
   checksums !== false && (!endpoint || endpoint.startsWith('https:'))
 
-/** Over TLS the part's CRC guards the bytes: SHA-256 of each for the signature would cost more than BLAKE3 and CRC together. */
+/**
+ * Omits part data from request signatures. TLS and the CRC32 already protect it, and SHA-256 would cost more CPU than BLAKE3 and CRC32
+ * together.
+ */
 function leaveBodiesUnsigned(client: S3Client): void {
   client.middlewareStack.add(
     (next, context) => (args) => {

@@ -1,4 +1,4 @@
-/** An object written anew by S3 itself, in parts: nothing of it passes through here. */
+/** Copies an S3 object on the server side with a multipart upload. */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
@@ -11,33 +11,33 @@ import {
   UploadPartCopyCommand,
 } from '@aws-sdk/client-s3'
 
-/** What S3 takes. */
+/** The S3 limit on the number of parts in one upload. */
 export const MOST_PARTS = 10_000
 
 export interface PartsCopy {
   client: S3Client
-  /** Where to, and what is kept beside the bytes there. */
+  /** The destination and its metadata. */
   create: CreateMultipartUploadCommandInput
   source: { CopySource: string; CopySourceIfMatch?: string | undefined }
   size: number
-  /** Larger where there would be too many. */
+  /** Part size. It is increased if the copy would exceed `MAX_S3_PARTS`. */
   partBytes: number
-  /** Checksums of the whole, where they are known. */
+  /** Size and checksum of the whole object, if known. */
   complete?: Pick<CompleteMultipartUploadCommandInput, 'ChecksumType' | 'MpuObjectSize' | 'ChecksumCRC32'>
   signal: AbortSignal | undefined
-  /** Around every call, which `what` names: `copy part 3 of`. */
+  /** Wraps each request, for example with retries. `what` describes the request, such as `copy part 3 of`. */
   call?<T>(what: string, ask: () => Promise<T>): Promise<T>
-  /** Told after every part. */
+  /** Called with the size of each copied part. */
   onBytes?(bytes: number): void
 }
 
-/** How S3 wants an object named that is to be copied. */
+/** Returns the URL-encoded `CopySource` value for an object or one of its versions. */
 export function copySource(bucket: string, key: string, version?: string): string {
   const path = `${bucket}/${key.split('/').map(encodeURIComponent).join('/')}`
   return version === undefined ? path : `${path}?versionId=${encodeURIComponent(version)}`
 }
 
-/** Leaves no upload behind where it fails. */
+/** Copies an object part by part within S3. On failure, it aborts the upload and rethrows the error. */
 export async function copyInParts(copy: PartsCopy): Promise<CompleteMultipartUploadCommandOutput> {
   const { client, create, source, size, partBytes, complete, signal, call = (_, ask) => ask(), onBytes } = copy
   const aborting = { abortSignal: signal }
@@ -58,7 +58,7 @@ export async function copyInParts(copy: PartsCopy): Promise<CompleteMultipartUpl
     const whole = new CompleteMultipartUploadCommand({ ...upload, ...complete, MultipartUpload: { Parts } })
     return await call('complete', () => client.send(whole))
   } catch (error) {
-    // Parts of an upload that nobody completes cost their room for ever.
+    // The parts of an incomplete upload are billed until it is aborted.
     await client.send(new AbortMultipartUploadCommand(upload)).catch(() => {})
     throw error
   }

@@ -6,7 +6,12 @@ import { GetObjectCommand, HeadObjectCommand, type HeadObjectCommandOutput } fro
 import { factsOf } from './s3-errors.ts'
 import type { S3Context } from './s3-upload.ts'
 
-/** Returns true if an object exists at the key. Returns false without a request if the store is trusted to refuse the write. */
+/**
+ * Returns true if an object exists at the key. Returns false without a request if the store is trusted to refuse the write.
+ *
+ * With `isOverwritten`, this emulates create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two writers that pass
+ * this check at the same moment can still both succeed.
+ */
 export async function isKeyTaken(context: S3Context, key: string): Promise<boolean> {
   return context.checksCreateOnly && (await head(context, key)) !== undefined
 }
@@ -16,12 +21,12 @@ export async function isOverwritten(context: S3Context, key: string, body: Buffe
   if (!context.checksCreateOnly) return false
   const found = await head(context, key)
   if (!found || (etag !== undefined && found.ETag === etag)) return false
-  // Proxies can change the form of an ETag, so only the content proves a difference.
+  // Proxies can change the form of an ETag, so compare the content to be sure.
   const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.full(key) }))
   return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
 }
 
-/** Asks for no checksum: the answer to HEAD has no body, so a store could not say that it rejects the header. */
+/** Sends HEAD without requesting a checksum. A HEAD response has no body, so a store could not explain that it rejects the header. */
 async function head({ client, bucket, full, problem }: S3Context, key: string): Promise<HeadObjectCommandOutput | undefined> {
   return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
     if (factsOf(error).status === 404) return undefined

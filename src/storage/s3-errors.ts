@@ -13,13 +13,18 @@ const BUSY = new Set([408, 429, 500, 502, 503, 504])
 const UNTRUSTED = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
 const SKEW = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
-/** Name, HTTP status and socket code of anything that the client threw. */
+/** Extracts the name, message, HTTP status and socket error code from an SDK error. */
 export function factsOf(error: unknown): ServiceError {
   const { name = 'Error', code, $metadata } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
   return { name, message: messageOf(error), status: $metadata?.httpStatusCode, network: typeof code === 'string' ? code : undefined }
 }
 
-/** The error with the code that the layers above know. `key` is as the caller knows it, without the prefix. */
+/**
+ * Converts an SDK error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged.
+ *
+ * @param action - A verb for the message, such as `read`.
+ * @param key - The object key without the repository's prefix.
+ */
 export function s3Problem(error: unknown, store: string, action: string, key: string): unknown {
   if (error instanceof HoldfastError) return error
   const { name, message, status, network } = factsOf(error)
@@ -52,7 +57,7 @@ export function s3Problem(error: unknown, store: string, action: string, key: st
   return new HoldfastError('STORE_UNREACHABLE', what, { ...options, retryable: isTransient(status) })
 }
 
-/** No answer at all, an answer that ends in the middle, or one that says "later". */
+/** Returns true if no response arrived, a 200 response failed midway, or the status asks for a retry. */
 function isTransient(status: number | undefined): boolean {
   return status === undefined || status === 200 || BUSY.has(status)
 }

@@ -4,6 +4,7 @@ import { HoldfastError } from '../core/errors.ts'
 import type { S3Options } from './s3-client.ts'
 import { factsOf } from './s3-errors.ts'
 
+/** An optional S3 feature that compatible stores may lack. */
 interface S3Feature {
   description: string
   /** The setting of the repository that turns the feature off. */

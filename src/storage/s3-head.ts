@@ -1,4 +1,4 @@
-/** What S3 says of an object without its bytes. */
+/** Reads the metadata of S3 objects: size, checksum, lock, storage class and retrieval state. */
 import { HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { isArchive } from '../core/storage-classes.ts'
 import { factsOf } from './s3-errors.ts'
@@ -30,11 +30,11 @@ export function infoOf(key: string, found: HeadObjectCommandOutput): ObjectInfo 
   }
 }
 
-/** The usual class goes unsaid: S3 names it in listings and not here. */
+/** Omits the STANDARD class, because S3 reports it in listings but not in HEAD responses. */
 export const classIn = (storageClass: string | undefined): Pick<ObjectInfo, 'storageClass'> =>
   storageClass && storageClass !== 'STANDARD' ? { storageClass } : {}
 
-/** A checksum of part checksums ("…-3") says nothing about the whole. */
+/** Ignores composite checksums (such as "…-3"), which are computed from the part checksums and not from the whole object. */
 function crc32In({ ChecksumType, ChecksumCRC32 }: HeadObjectCommandOutput): string | undefined {
   return ChecksumType === 'COMPOSITE' || ChecksumCRC32?.includes('-') ? undefined : ChecksumCRC32
 }

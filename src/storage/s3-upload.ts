@@ -1,4 +1,4 @@
-/** One multipart upload to S3, completed only where the key is free and the store's CRC32 of the whole is ours. */
+/** Multipart uploads to S3, which complete only if the key is free and the object's size and CRC32 match. */
 import {
   AbortMultipartUploadCommand,
   CompleteMultipartUploadCommand,
@@ -20,12 +20,12 @@ import type { ObjectInfo, Upload } from './store.ts'
 const ABORT_TRIES = 5
 const ABORT_LOOK_MS = 100
 
-/** Everything that the calls to one bucket share. */
+/** The client and settings shared by all requests to one bucket. */
 export interface S3Context {
   client: S3Client
   bucket: string
   storageClass: string | undefined
-  /** Then a part is signed without its bytes, and can be sent as a stream. */
+  /** If true, the signature omits the part's data, so the part can be sent as a stream. */
   hasUnsignedParts: boolean
   /** If true, create-only writes do not rely on `If-None-Match` alone. */
   checksCreateOnly: boolean
@@ -65,7 +65,10 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
   const { client, bucket, full, hasUnsignedParts } = context
   const parts = new Map<number, Part>()
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
-  /** A server that knows no such upload hangs up while the part is on its way, and its answer is lost: ask again without a body. */
+  /**
+   * For an unknown upload, a server may close the connection mid-part, and its response is lost. A request without a body reveals the
+   * cause.
+   */
   const wasHungUpOn = async (error: unknown): Promise<boolean> => {
     const { name, status } = factsOf(error)
     if (status !== undefined || name === 'AbortError') return false
@@ -125,7 +128,7 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
 
 const SLICE = 256 * 1024
 
-/** TLS encrypts what it is given at once, and keeps the memory: as slices a part needs little beside its own. */
+/** TLS encrypts each write as a whole and retains the buffer. Small slices keep that extra memory low. */
 function* slicesOf(body: Buffer): Generator<Buffer> {
   for (let at = 0; at < body.length; at += SLICE) yield body.subarray(at, at + SLICE)
 }
@@ -135,7 +138,7 @@ function isGone(error: unknown): boolean {
   return name === 'NoSuchUpload' || status === 404
 }
 
-/** Why the store would not complete. After 409 its parts are of no use: another write to the key was under way. */
+/** Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts are unusable. */
 function refusal(context: S3Context, key: string, error: unknown): unknown {
   const { name, status } = factsOf(error)
   if (status === 412) return conflict(key, error)
@@ -163,10 +166,10 @@ function refusal(context: S3Context, key: string, error: unknown): unknown {
   return context.problem(error, 'complete the upload of', key)
 }
 
-/** A part that was still on its way when the upload was aborted may bring it back: aborted until the store no longer knows it. */
+/** Aborts an upload repeatedly until the store no longer lists it, because a part still in flight can revive it. */
 export async function abortS3Upload({ client, bucket, full, problem }: S3Context, key: string, id: string): Promise<void> {
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
-  // SeaweedFS 4.18 lists the parts of an upload that is gone as those of an empty one.
+  // SeaweedFS 4.18 answers ListParts for a missing upload with an empty list instead of an error.
   const isListed = async () => {
     const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: at.Key }))
     return Uploads.some(({ UploadId }) => UploadId === id)
@@ -176,7 +179,7 @@ export async function abortS3Upload({ client, bucket, full, problem }: S3Context
       if (factsOf(error).status !== 404) throw problem(error, 'abort the upload of', key)
     })
     await delay(ABORT_LOOK_MS * tries)
-    // Where it may not be asked, the sweep of stale uploads finds what is left.
+    // If listing is not permitted, the orphan sweep cleans up any remainder.
     const there = await client
       .send(new ListPartsCommand({ ...at, MaxParts: 1 }))
       .then(({ Parts = [] }) => Parts.length > 0 || isListed())

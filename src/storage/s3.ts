@@ -1,4 +1,4 @@
-/** A store in an S3 bucket. It uses the store's conditional writes and whole-object checksums, which doctor tests. */
+/** A store in an S3 bucket. It relies on conditional writes and full-object checksums, which `holdfast doctor` tests. */
 import { PassThrough, type Readable, Transform } from 'node:stream'
 import {
   DeleteObjectCommand,
@@ -19,7 +19,7 @@ import { classIn, headOrNone, infoOf, isLocked } from './s3-head.ts'
 import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
 import type { ObjectInfo, Store } from './store.ts'
 
-/** What S3 asks of every part but the last. */
+/** The minimum size that S3 requires of every part except the last. */
 const MIN_PART = 5 * 1024 * 1024
 
 export function createS3Store(options: S3Options): Store {
@@ -53,7 +53,7 @@ export function createS3Store(options: S3Options): Store {
         const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range }), { abortSignal: signal })
         return whole(Body as Readable, ContentLength, (error) => (signal?.aborted ? signal.reason : problem(error, 'read', key)))
       } catch (error) {
-        // Nothing is left from there on: what a reader that goes on after the last byte asks for.
+        // 416 means that a resumed download started at the end of the object, so no bytes remain.
         if (factsOf(error).status === 416) return new PassThrough().end()
         throw problem(error, 'read', key)
       }
@@ -89,7 +89,7 @@ export function createS3Store(options: S3Options): Store {
           .catch((error: unknown) => {
             throw problem(error, 'list the uploads of', prefix)
           })
-        // SeaweedFS 4.18 gives no time. An upload of unknown age may still run, and must not be swept.
+        // SeaweedFS 4.18 omits the start time. Treat such an upload as new, because it may still be running and must not be swept.
         for (const { Key = '', UploadId = '', Initiated } of page.Uploads ?? [])
           yield { key: relative(Key), id: UploadId, started: Initiated ?? new Date() }
         marker =
@@ -120,7 +120,7 @@ function contextOf(options: S3Options): S3Context {
   return { client, bucket, storageClass, hasUnsignedParts: hasUnsignedParts(options), checksCreateOnly, name, full, head, problem }
 }
 
-/** Ends with an error where the connection gives fewer bytes than the store announced. */
+/** Returns a stream that fails if the body's length differs from the announced Content-Length. */
 function whole(body: Readable, announced: number | undefined, problem: (error: unknown) => unknown): Readable {
   let received = 0
   const checked = new Transform({
@@ -139,7 +139,7 @@ function whole(body: Readable, announced: number | undefined, problem: (error: u
   return body.pipe(checked)
 }
 
-/** Deletes the very version: without it a bucket that keeps versions would hide the object and go on storing it. */
+/** Deletes the current version by its ID. Without the ID, a versioned bucket would add a delete marker and keep the data. */
 async function remove(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
   const found = await headOrNone(context, key)
   if (!found) return 'absent'

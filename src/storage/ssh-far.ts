@@ -1,24 +1,25 @@
 /**
- * What the other host runs for a store on SSH: POSIX sh with GNU coreutils and findutils. Each script is given the root as
- * its first argument, changes into it and prints little. Bytes come and go by standard input and output.
+ * The shell scripts that the SSH store runs on the remote host. They need POSIX sh with GNU coreutils and findutils.
+ *
+ * The first argument of each script is the repository's root. Object data passes through standard input and output.
  */
 
-/** Exit codes of the scripts; ssh itself ends with 255. */
+/** Exit codes of the scripts. ssh itself exits with 255. */
 export const FAR = { noRoot: 40, notThere: 44, unlike: 45, conflict: 46 } as const
 
 const UPLOADS = '.uploads'
 const BEGIN = `set -eu; umask 027; cd -- "$1" || exit ${FAR.noRoot}`
 
-/** Fails if a test of the path was false only because a folder above it may not be entered. */
+/** Fails if a path test was false only because a parent directory is not accessible. */
 const FAIL_IF_DENIED = `case $(LC_ALL=C stat -L -- "./$2" 2>&1) in *': Permission denied') echo "$2: Permission denied" >&2; exit 1 ;; esac`
 
-/** Digested where it arrived: a connection that broke looks like the end of the bytes. */
+/** Writes standard input to a file and checks its SHA-256, because a broken connection is indistinguishable from the end of input. */
 const ARRIVED = (file: string, digest: string) => `cat > ${file}
 echo ${digest}"  "${file} | sha256sum -c --status - || exit ${FAR.unlike}`
 
 /**
- * Gives "$file" the name "$key": the link fails where the name is taken. A delete beside us may take the empty folder
- * away between making and using it. A name survives a crash once the folders above it are synced.
+ * Publishes "$file" as "$key". In `keep` mode it uses a hard link, which fails if the key exists. It retries because a concurrent delete
+ * can remove the empty parent directory, and syncs all parents to make the entry durable.
  */
 const PLACE = `sync -- "$file"
 set --; dir=./$key
@@ -33,7 +34,7 @@ for try in 1 2 3; do
 done
 [ -n "\${placed:-}" ]`
 
-/** root key sha256 keep|replace unique → created|exists */
+/** Arguments: root, key, SHA-256, `keep` or `replace`, unique suffix. Prints `created` or `exists`. */
 export const PUT = `${BEGIN}
 key=$2; mode=$4; file=${UPLOADS}/put-$5
 mkdir -p ${UPLOADS}
@@ -43,44 +44,46 @@ ${ARRIVED('"$file"', '"$3"')}
 ${PLACE}
 echo "$placed"`
 
-/** root key → size and time */
+/** Arguments: root, key. Prints the size and modification time. */
 export const HEAD = `${BEGIN}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${FAR.notThere}; }
 stat -c '%s %.Y' -- "./$2"`
 
-/** root key first-byte → one byte, then the bytes: what is not there is told before any of them. */
+/** Arguments: root, key, first byte (from 1). Prints a marker byte to confirm that the object exists, followed by its content. */
 export const GET = `${BEGIN}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; exit ${FAR.notThere}; }
 printf +
 tail -c "+$3" -- "./$2"`
 
-/** root folder → path, size and time of each file below it */
+/** Arguments: root, directory. Prints the path, size and modification time of each file below the directory. */
 export const LIST = `${BEGIN}
 [ -d "./$2" ] || { ${FAIL_IF_DENIED}; exit 0; }
 find "./$2" -ignore_readdir_race -path ./${UPLOADS} -prune -o -type f -printf '%p\\t%s\\t%T@\\n'`
 
-/** root key → deleted|absent */
+/** Arguments: root, key. Prints `deleted` or `absent`. */
 export const DELETE = `${BEGIN}
 [ -f "./$2" ] || { ${FAIL_IF_DENIED}; echo absent; exit 0; }
 rm -f -- "./$2"
 case $2 in */*) rmdir -p --ignore-fail-on-non-empty -- "\${2%/*}" || : ;; esac
 echo deleted`
 
-/** root id key */
+/** Arguments: root, upload ID, key. */
 export const START = `${BEGIN}
 mkdir -p -- "${UPLOADS}/$2"
 printf %s "$3" > "${UPLOADS}/$2/key.new"
 mv -f -- "${UPLOADS}/$2/key.new" "${UPLOADS}/$2/key"`
 
-/** root id number sha256 unique */
+/** Arguments: root, upload ID, part number, SHA-256, unique suffix. */
 export const PART = `${BEGIN}
 cd -- "${UPLOADS}/$2" || exit ${FAR.notThere}
 ${ARRIVED('"part-$3.$5"', '"$4"')}
 mv -f -- "part-$3.$5" "part-$3"`
 
 /**
- * root id key size crc32 number… → size and time. gzip ends with the CRC32 of what it read, which is what the disk gives
- * back. The parts stay until the whole has its name, so that it can be tried again.
+ * Arguments: root, upload ID, key, size, CRC32, part numbers. Prints the size and modification time.
+ *
+ * The CRC32 of the concatenated file is taken from a gzip trailer. The parts are kept until the object is published, so the script can be
+ * retried.
  */
 export const COMPLETE = `${BEGIN}
 up=${UPLOADS}/$2; key=$3; size=$4; crc=$5; mode=keep; file=$up/whole
@@ -96,7 +99,7 @@ ${PLACE}
 rm -rf -- "$up"
 stat -c '%s %.Y' -- "./$key"`
 
-/** root → id and key of each upload. What writes left that a crash cut short goes: no reader has ever seen it. */
+/** Argument: root. Prints the ID and key of each upload. Also deletes staging files older than a day, which crashed writers left behind. */
 export const PENDING = `${BEGIN}
 [ -d ${UPLOADS} ] || exit 0
 find ${UPLOADS} -ignore_readdir_race -maxdepth 1 -name 'put-*' -mmin +1440 -delete
@@ -105,6 +108,6 @@ for up in ${UPLOADS}/*-*; do
   printf '%s\\t%s\\n' "\${up##*/}" "$(cat -- "$up/key" 2>/dev/null || :)"
 done`
 
-/** root id */
+/** Arguments: root, upload ID. */
 export const ABORT = `${BEGIN}
 rm -rf -- "${UPLOADS}/$2"`

@@ -1,4 +1,4 @@
-/** Runs scripts on another host by the system's ssh, over one connection that is opened at the first and shared by all. */
+/** Runs scripts on a remote host with the system's ssh, over one shared connection that opens on first use. */
 import { existsSync } from 'node:fs'
 import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -15,11 +15,11 @@ import { withoutWatchdog } from '../process/watchdog.ts'
 import { FAR } from './ssh-far.ts'
 
 export interface Link {
-  /** Runs the script with the root and these arguments; a code of FAR is given back as it is. */
+  /** Runs a script with the root and `args` as arguments. The codes in `SCRIPT_EXIT_CODES` are returned, except `noRoot`, which throws. */
   call(script: string, args: readonly string[], options?: { body?: Buffer; signal?: AbortSignal | undefined }): Promise<Answer>
-  /** The same, for what is too long to be kept: its output as a stream. */
+  /** Like `call`, but streams the output instead of buffering it. */
   open(script: string, args: readonly string[]): Promise<Chain>
-  /** Why a stream failed, as an error of a store. */
+  /** Converts the failure of a script to a store error. */
   problem(error: unknown, action: string, key: string): unknown
   close(): void
 }
@@ -34,7 +34,7 @@ interface Master {
   stop(): Promise<void>
 }
 
-/** A server lets a connection carry ten sessions unless it was told otherwise; downloads need some too. */
+/** sshd allows 10 sessions per connection by default. This limit leaves some for downloads and listings. */
 const AT_ONCE = 6
 const CONNECT_SECONDS = 15
 
@@ -76,7 +76,7 @@ export function createLink(config: SshRepositoryConfig, name: string): Link {
 
 function optionsOf({ port, user, identityFile, knownHostsFile }: SshRepositoryConfig): string[] {
   const options = {
-    // Nobody is there to answer a question, and an unknown host is not to be believed.
+    // Never prompt, because no user is present, and reject unknown host keys.
     BatchMode: 'yes',
     StrictHostKeyChecking: 'yes',
     ConnectTimeout: CONNECT_SECONDS,
@@ -91,7 +91,7 @@ function optionsOf({ port, user, identityFile, knownHostsFile }: SshRepositoryCo
   return ['-T', ...Object.entries(options).flatMap(([key, value]) => ['-o', `${key}=${value}`])]
 }
 
-/** The connection that the others go through; where it is lost, ssh connects anew for each until it is opened again. */
+/** Opens the shared master connection. If it is lost, ssh connects separately for each command until it is reopened. */
 async function openMaster(config: SshRepositoryConfig, name: string, onLost: () => void): Promise<Master> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-ssh-'))
   const [socket, logFile] = [join(dir, 's'), join(dir, 'log')]
@@ -154,7 +154,7 @@ const SAID: [RegExp, ErrorCode][] = [
   [/No space left|Disk quota exceeded/i, 'SPACE_SHORT'],
   [/Permission denied|Read-only file system|Operation not permitted/i, 'STORE_DENIED'],
   [/not found|unrecognized option|invalid option|Operation not supported/i, 'STORE_UNSUPPORTED'],
-  // A name that is a file here and a folder there.
+  // A path is used both as a file and as a directory.
   [/Not a directory|File exists|Is a directory|cannot overwrite/i, 'STORE_CONFLICT'],
 ]
 
@@ -168,7 +168,7 @@ function problemOf(error: unknown, { config, name, action, key }: Failing): unkn
   return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${said}`, { object: key, cause: error })
 }
 
-/** So many at once; the others wait in the order they came. */
+/** Returns a function that runs at most `limit` tasks concurrently and queues the others in arrival order. */
 function limiter(most: number): <T>(task: () => Promise<T>) => Promise<T> {
   const waiting: (() => void)[] = []
   let running = 0

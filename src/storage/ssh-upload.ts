@@ -7,9 +7,10 @@ import type { Link } from './ssh-link.ts'
 import { cutShort, infoOf, sha256 } from './ssh-object.ts'
 import type { PendingUpload, Upload } from './store.ts'
 
-/** The time of its start, and what makes it one of its own. */
+/** An upload ID consists of the start time in milliseconds and a random suffix. */
 const ID = /^([0-9]{13})-[0-9a-f]{16}$/
 
+/** Multipart uploads. Parts are staged as files on the remote host, then concatenated and linked to the object's path. */
 export interface SshUploads {
   start(key: string): Promise<Upload>
   pending(prefix: string): AsyncIterable<PendingUpload>
@@ -89,5 +90,5 @@ function uploadOf({ key, id, link, store, abort }: UploadContext): Upload {
   }
 }
 
-/** As gzip writes it at its end. */
+/** Converts a base64 CRC32 to little-endian hex, the byte order of a gzip trailer. */
 const littleEndian = (crc32: string): string => Buffer.from(crc32, 'base64').reverse().toString('hex')

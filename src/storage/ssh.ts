@@ -1,6 +1,8 @@
 /**
- * A store in a folder of another host, by ssh. As in a folder of this one an object is written aside, digested there,
- * synced, and linked to its name, so that nothing is overwritten and no reader sees half of it.
+ * A store in a directory on a remote host, accessed over SSH.
+ *
+ * An object is written to a staging file, checksummed, synced, and then linked to its final path, so nothing is overwritten by accident and
+ * readers never see a partial object.
  */
 import { randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
@@ -100,7 +102,7 @@ async function get(
     return exitCode === FAR.notThere ? notFound(store, key, error) : link.problem(error, 'read', key)
   }
   const chunks = (chain.stdout as AsyncIterable<Buffer>)[Symbol.asyncIterator]()
-  // The first byte only says that it is there.
+  // The first byte is a marker that confirms that the object exists.
   const first = await chunks.next().catch((error: unknown) => {
     signal?.throwIfAborted()
     throw explained(error)

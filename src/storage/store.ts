@@ -1,46 +1,53 @@
 /**
- * What Holdfast asks of a place that keeps objects. Ask for the smallest role you need. What every implementation
- * promises is tested by test/conformance/store.ts; a driver retries nothing itself (see retrying.ts).
+ * The contract of an object store: its interfaces, key rules, checksum format and common errors.
+ *
+ * test/conformance/store.ts tests every implementation. Implementations do not retry; retrying.ts adds that.
  */
 import type { Readable } from 'node:stream'
 
+/** Metadata of a stored object. `size` is in bytes. */
 export interface ObjectInfo {
   key: string
   size: number
   modified: Date
-  /** The store's own checksum of the whole object, base64 of the big-endian CRC32, where it keeps one. */
+  /** The store's own CRC32 of the whole object (big-endian, base64), if it keeps one. */
   crc32?: string
   retainUntil?: Date
-  /** Where the store has classes and this is not in its usual one. */
+  /** Set only if the object is not in the store's default storage class. */
   storageClass?: string
-  /** Of one whose class cannot be read as it is: whether somebody has asked for it, and it can be read by now. Only by head. */
+  /** Retrieval state of an object in an archive storage class: not requested, requested, or readable. Only `head` sets it. */
   thaw?: 'none' | 'asked' | 'readable'
 }
 
 export interface Lister {
-  /** Every object whose key begins with the prefix, in key order, each once. Sees every write that was acknowledged. */
+  /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
   list(prefix: string): AsyncIterable<ObjectInfo>
 }
 
+/** Read-only access to a store. Prefer it to `Store` in code that does not write. */
 export interface Reader extends Lister {
-  /** The object's size and checksum as the store has them, or undefined where there is none. */
+  /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
-  /** The object's bytes. Throws NOT_FOUND; a connection that ends early is an error of the stream, never a short read. */
+  /**
+   * Streams the object from the byte offset `start`. Throws NOT_FOUND. A lost connection fails the stream and never causes a short read.
+   */
   get(key: string, options?: { signal?: AbortSignal; start?: number }): Promise<Readable>
 }
 
-/** One object being written in parts; invisible until complete. */
+/** A multipart upload. The object is invisible until the upload completes. */
 export interface Upload {
   readonly key: string
   readonly id: string
-  /** Part numbers begin at 1; parts may be sent in any order and again. The buffer may be reused once it resolves. */
+  /** Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the promise resolves. */
   part(number: number, body: Buffer, signal?: AbortSignal): Promise<void>
   /**
-   * Makes the object visible, whole, and only if there is none at the key: else STORE_CONFLICT and nothing changed.
-   * `crc32` is that of the whole object (base64); a store that keeps checksums compares and refuses.
+   * Makes the object visible atomically. `whole` has the size and base64 CRC32 of the entire object; a store that keeps checksums rejects a
+   * mismatch.
+   *
+   * @throws STORE_CONFLICT if an object exists at the key. That object is unchanged.
    */
   complete(whole: { size: number; crc32: string }): Promise<ObjectInfo>
-  /** Forgets the parts. May be called after any failure and twice. */
+  /** Discards the parts. Idempotent, and safe after any failure. */
   abort(): Promise<void>
 }
 
@@ -52,42 +59,42 @@ export interface PendingUpload {
 
 export interface Writer {
   /**
-   * Small objects only. Atomic: readers see all of it or nothing. With `ifAbsent` an object that stands there is kept
-   * and `exists` is returned; a retry after a lost reply that finds its own bytes returns `created`.
+   * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
+   * bytes after a lost response returns `created`.
    */
   put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
   startUpload(key: string): Promise<Upload>
-  /** Part sizes that the store accepts: every part but the last is at least this many bytes. */
+  /** The minimum size of every part except the last. */
   readonly minPartBytes: number
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
   abortUpload(upload: { key: string; id: string }): Promise<void>
-  /** `locked` is a normal answer of a store with object lock. Deleting what is not there is no error. */
+  /** Returns `locked` for an object under object lock and `absent` for a missing object, instead of throwing. */
   delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
 }
 
 export interface Thawing {
-  /** How soon, in the words of the store: Expedited, Standard, Bulk. */
+  /** The store's retrieval tier: Expedited, Standard or Bulk. */
   tier: string
-  /** How long it stays readable. */
+  /** Number of days that the retrieved object stays readable. */
   days: number
 }
 
-/** Classes of storage that cost less, and may have to be asked before they can be read. */
+/** Operations on cheaper storage classes, some of which require a retrieval before a read. */
 export interface Classes {
   /**
-   * The same object in that class: bytes, checksum and what was said of it stay. An object under a lock stays where it is.
-   * In a store that keeps versions the one that was moved goes, and older ones that are the same, as an earlier call left them.
-   * Safe to repeat.
+   * Moves an object to a storage class and preserves its bytes, checksum and metadata. Idempotent. Locked objects are not moved. In a
+   * versioned store, it deletes the replaced version and identical older versions.
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
-  /** Asks for it to become readable; nothing where that was asked already, or is not needed. */
+  /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
   thaw(key: string, how: Thawing): Promise<void>
 }
 
+/** Read and write access to the objects of one repository. Call `close` to release its connections. */
 export interface Store extends Reader, Writer {
-  /** Where it has them. */
+  /** Present only if the store has storage classes. */
   readonly classes?: Classes
-  /** For messages; holds no secret: `s3://bucket/prefix`, `folder:/path`, `memory`. */
+  /** A name for messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
    * Throws REPOSITORY_MISMATCH unless the store has the configured repository ID. Every write does this check. Call it directly
@@ -97,7 +104,11 @@ export interface Store extends Reader, Writer {
   close(): void
 }
 
-/** The whole of a small object. */
+/**
+ * Reads a small object into memory.
+ *
+ * @throws NOT_FOUND if the object is missing.
+ */
 export async function readAll(store: Reader, key: string): Promise<Buffer> {
   const chunks: Buffer[] = []
   for await (const chunk of await store.get(key)) chunks.push(chunk as Buffer)

@@ -1,7 +1,11 @@
-/** Stores that hold copies of the same objects, read as one: each object is taken from the first that has it. */
+/** Presents several replica stores as one read-only store. */
 import { HoldfastError } from '../core/errors.ts'
 import type { ObjectInfo, Reader } from './store.ts'
 
+/**
+ * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than NOT_FOUND are thrown
+ * without a fallback.
+ */
 export function readTogether(stores: readonly Reader[]): Reader {
   return {
     async *list(prefix) {

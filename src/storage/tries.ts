@@ -1,25 +1,27 @@
-/** How often and how long something is tried again, and the error that says so at the end. */
+/** Exponential backoff with jitter for transient store errors. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { progressWatchdog } from '../process/watchdog.ts'
 
 export interface TryOptions {
-  /** Tries of one call, the first included; 6 by default. */
+  /** Maximum number of attempts, including the first; 6 by default. */
   attempts?: number
-  /** Pause after the first failure, doubled after each; 200 ms by default, up to half of it left to chance. */
+  /** Delay after the first failure; 200 ms by default. It doubles after each failure, and jitter shortens it by up to half. */
   firstPauseMs?: number
   maxPauseMs?: number
 }
 
-/** The failures of one call, or of one stream since it last made progress. */
+/** Tracks the failures of one request, or of one stream since it last made progress. */
 export interface Tries {
-  /** Waits before the next try; throws where there is none: not worth one, or too many already. */
+  /** Waits before the next attempt. Throws if the error is not transient or no attempts remain. */
   failed(error: unknown): Promise<void>
   progressed(): void
 }
 
+/** Starts a backoff for one operation. `what` describes it in the final error, such as `read <key>`. */
 export type BeginTries = (what: string, signal?: AbortSignal) => Tries
 
+/** Returns a factory of backoffs for operations on the store named `store`. */
 export function createTries(store: string, { attempts = 6, firstPauseMs = 200, maxPauseMs = 10_000 }: TryOptions = {}): BeginTries {
   return (what, signal) => {
     let failures: string[] = []
@@ -43,7 +45,7 @@ export function createTries(store: string, { attempts = 6, firstPauseMs = 200, m
   }
 }
 
-/** Only a store out of reach is tried again here: whatever else may help, like a new upload, is the caller's to do. */
+/** Only STORE_UNREACHABLE is retried here. Other remedies, such as starting a new upload, are left to the caller. */
 function isPassing(error: unknown): error is HoldfastError {
   return error instanceof HoldfastError && error.code === 'STORE_UNREACHABLE' && error.retryable
 }

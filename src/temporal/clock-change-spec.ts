@@ -1,6 +1,6 @@
 /**
- * Temporal takes calendars literally: a local time that the clocks leave out has no run, and one that they repeat has two. So
- * what would be lost or doubled is scheduled at another time of that day.
+ * Adjusts schedules for daylight saving time. Temporal skips a run whose local time does not exist, and runs twice if the time repeats.
+ * Such runs are moved to another time on the same day.
  */
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
@@ -8,13 +8,15 @@ import { DAYS } from '../core/calendar.ts'
 import { clockChanges, type MovedRun, movedRuns } from '../core/clock-changes.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
-/** The calendar repeats itself after 28 years, so that a rule like "the last Sunday of March" shows whole. */
+/** The calendar repeats every 28 years, so this range covers every date that a rule like "last Sunday of March" can produce. */
 const YEARS = Array.from({ length: 28 }, (_, index) => 2026 + index)
 const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
 
 const known = new Map<string, ReturnType<typeof clockChanges>>()
 
-/** What the schedule needs beside its calendar; nothing in most time zones, and for most times. */
+/**
+ * Returns the calendar entries to add (`instead`) and to exclude (`skip`) on days with a clock change. Both are empty for most schedules.
+ */
 export function clockChangeSpec({ calendar, timezone }: Pick<DesiredSchedule, 'calendar' | 'timezone'>): {
   instead: CalendarSpec[]
   skip: CalendarSpec[]
@@ -29,7 +31,7 @@ export function clockChangeSpec({ calendar, timezone }: Pick<DesiredSchedule, 'c
   }
 }
 
-/** One for each rule that all these times follow; where there is none, one for each time. */
+/** Converts local times to calendar specs: one per recurring weekday rule, or one per date if no rule fits. */
 function specsOf(locals: readonly number[]): CalendarSpec[] {
   const dates = locals.map((local) => new Date(local))
   const alike = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
@@ -44,7 +46,7 @@ function specsOf(locals: readonly number[]): CalendarSpec[] {
   })
 }
 
-/** How often that weekday falls on these days of the month, in all years. */
+/** Counts how often the weekday of `like` falls between the days `start` and `end` of its month, over all `YEARS`. */
 function countDays(like: Date, start: number, end: number): number {
   const days = Array.from({ length: end - start + 1 }, (_, index) => start + index)
   const dates = YEARS.flatMap((year) => days.map((day) => new Date(Date.UTC(year, like.getUTCMonth(), day))))
@@ -54,12 +56,12 @@ function countDays(like: Date, start: number, end: number): number {
 const DAY_MS = 86_400_000
 
 export interface ClockChangeNote {
-  /** Like `orders/full`. */
+  /** The schedule name, such as `orders/full`. */
   schedule: string
   said: string
 }
 
-/** Every run of the coming year whose time the clocks leave out or repeat. */
+/** Lists the runs of the next 365 days that a clock change moves. `now` is in epoch milliseconds. */
 export function comingClockChanges(config: Config, now: number): ClockChangeNote[] {
   return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
     movedRuns(calendar, clockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({

@@ -1,4 +1,4 @@
-/** The one way in to Temporal, for callers and workers alike: environment profile, address, a clear error. */
+/** Connects clients and workers to the Temporal server that runs Holdfast, using Temporal's environment profile. */
 import { existsSync } from 'node:fs'
 import { Client, Connection, isGrpcServiceError } from '@temporalio/client'
 import { NamespaceNotFoundError } from '@temporalio/common'
@@ -10,7 +10,12 @@ export interface TemporalPlace {
   namespace: string
 }
 
-/** Throws TEMPORAL_UNREACHABLE. The caller closes `client.connection`. */
+/**
+ * Connects a client. The caller must close `client.connection`.
+ *
+ * @throws TEMPORAL_UNREACHABLE if the connection fails.
+ * @throws CONFIG_INVALID if the environment profile cannot be read.
+ */
 export async function connectClient({ address, namespace }: TemporalPlace): Promise<Client> {
   const settings = connectionSettings(address)
   try {
@@ -21,7 +26,7 @@ export async function connectClient({ address, namespace }: TemporalPlace): Prom
   }
 }
 
-/** One connection for all; one that could not be made is tried again by whoever needs it next. */
+/** Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects. */
 export function createConnection(place: TemporalPlace): { connected(): Promise<Client>; close(): Promise<void> } {
   let client: Promise<Client> | undefined
   return {
@@ -38,6 +43,7 @@ export function createConnection(place: TemporalPlace): { connected(): Promise<C
   }
 }
 
+/** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
 export function unreachable(address: string, cause: unknown): HoldfastError {
   return new HoldfastError('TEMPORAL_UNREACHABLE', `Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
@@ -46,10 +52,10 @@ export function unreachable(address: string, cause: unknown): HoldfastError {
   })
 }
 
-/** As gRPC numbers it. */
+/** The gRPC status code NOT_FOUND. */
 const NOT_FOUND = 5
 
-/** What Temporal says of a namespace that it does not have, as ours; undefined for every other error. */
+/** Converts Temporal's "namespace not found" error to CONFIG_INVALID. Returns undefined for any other error. */
 export function missingNamespace(error: unknown): HoldfastError | undefined {
   const name = error instanceof NamespaceNotFoundError ? error.namespace : namespaceIn(error)
   if (name === undefined) return undefined
@@ -62,14 +68,16 @@ export function missingNamespace(error: unknown): HoldfastError | undefined {
 
 function namespaceIn(error: unknown): string | undefined {
   if (isGrpcServiceError(error)) return error.code === NOT_FOUND ? /^Namespace (\S+) is not found/.exec(error.details)?.[1] : undefined
-  // A worker has it in its own words, in which alone stands that the server said so.
+  // A worker's error is not a gRPC error, and includes the status code only in its message.
   return /^Namespace (\S+) was not found .*code: NotFound/.exec(messageOf(error))?.[1]
 }
 
 /**
- * Options for `Connection.connect` and `NativeConnection.connect`: TLS, API key and metadata come from the environment
- * profile (TEMPORAL_* variables, TEMPORAL_CONFIG_FILE). A profile that names another address keeps its credentials to
- * itself: they are not for this server.
+ * Returns the options for `Connection.connect` and `NativeConnection.connect`. TLS, the API key and metadata come from the environment
+ * profile (TEMPORAL_* variables, TEMPORAL_CONFIG_FILE). A profile for a different address is ignored, so that its credentials are not sent
+ * to the wrong server.
+ *
+ * @throws CONFIG_INVALID if the profile cannot be read.
  */
 export function connectionSettings(address: string): ClientConnectConfig['connectionOptions'] {
   const { connectionOptions } = profile()
@@ -79,7 +87,7 @@ export function connectionSettings(address: string): ClientConnectConfig['connec
 
 function profile(): ClientConnectConfig {
   const file = process.env.TEMPORAL_CONFIG_FILE
-  // The library passes over a file that is not there, and would connect without TLS.
+  // The SDK ignores a missing file and would connect without TLS.
   if (file && !existsSync(file)) throw wrongProfile(`Cannot read ${file}, which TEMPORAL_CONFIG_FILE names: there is no such file`, file)
   try {
     return loadClientConnectConfig()

@@ -1,24 +1,30 @@
-/** A connection of the driver's own, and what the server's refusals mean. Nothing of the environment's profile is used: that is for what runs Holdfast. */
+/**
+ * Provides API sessions and protobuf types for a Temporal namespace that is backed up or restored. It ignores the environment profile,
+ * which belongs to the server that runs Holdfast.
+ */
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import type { DriverWiring } from '../drivers/driver.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
 
+/** A namespace and its connection options. `options` resolves secret references. */
 export interface Place {
   address: string
   namespace: string
   options(): Promise<ConnectionOptions>
 }
 
+/** An open connection to a namespace. */
 export interface Session {
   readonly address: string
   readonly namespace: string
-  /** One call or more of the API; ends within a second of the signal. */
+  /** Runs API calls with a shared deadline of 60 seconds. The session's abort signal cancels them. */
   ask<T>(call: (connection: Connection) => Promise<T>): Promise<T>
-  /** The bytes of an answer as they came: decoding drops what this release does not know. */
+  /** Calls a workflow service method and returns the raw response. Decoding would drop fields that this SDK version does not know. */
   askRaw(method: string, request: Uint8Array): Promise<Buffer>
 }
 
+/** Creates the endpoint for a configured cluster. An API key implies TLS. */
 export function placeOf({ address, namespace, tls, apiKey }: ClusterConfig, { secret }: Pick<DriverWiring, 'secret'>): Place {
   const bytes = async (reference: string | undefined) => (reference === undefined ? undefined : Buffer.from(await secret(reference)))
   return {
@@ -38,11 +44,18 @@ export function placeOf({ address, namespace, tls, apiKey }: ClusterConfig, { se
 
 const CALL_MS = 60_000
 
+/**
+ * Opens a session, runs `work`, and closes the connection.
+ *
+ * @throws SOURCE_UNREACHABLE if the server is unavailable, overloaded or too slow.
+ * @throws SOURCE_UNFIT if the server rejects a call.
+ * @throws CANCELLED if `signal` is aborted.
+ */
 export async function withTemporal<T>(place: Place, signal: AbortSignal | undefined, work: (session: Session) => Promise<T>): Promise<T> {
   if (signal?.aborted) throw cancelled(place, signal.reason)
   const connection = await open(place)
   const ask = async <R>(call: (connection: Connection) => Promise<R>): Promise<R> => {
-    // The client never lets go of a signal that it was given: each call has one of its own.
+    // The client never removes its listener from an abort signal, so use a new signal per call.
     const own = new AbortController()
     const stop = () => own.abort()
     signal?.addEventListener('abort', stop, { once: true })
@@ -81,11 +94,11 @@ async function open(place: Place): Promise<Connection> {
 const cancelled = ({ address }: Place, cause: unknown): HoldfastError =>
   new HoldfastError('CANCELLED', `the work on Temporal at ${address} was cancelled`, { object: address, cause })
 
-/** As gRPC numbers them. */
+/** gRPC status codes. */
 export const GRPC = { notFound: 5, alreadyExists: 6, permissionDenied: 7, unauthenticated: 16 } as const
 const PASSING = [4, 8, 14]
 
-/** The number of a refusal of the server, also inside of ours. */
+/** Returns the gRPC status code of an error, or of the cause of a `HoldfastError`. Returns undefined for other errors. */
 export function refusalOf(error: unknown): number | undefined {
   const cause = error instanceof HoldfastError ? error.cause : error
   return isGrpcServiceError(cause) ? cause.code : undefined
@@ -95,7 +108,7 @@ function meaning({ address, namespace }: Place, cause: unknown): HoldfastError {
   if (cause instanceof HoldfastError) return cause
   const code = refusalOf(cause)
   const said = isGrpcServiceError(cause) ? cause.details || cause.message : messageOf(cause)
-  // A connection that does not come about has no code of its own.
+  // A failed connection attempt has no gRPC status code.
   if (code === undefined || PASSING.includes(code))
     return new HoldfastError('SOURCE_UNREACHABLE', `Temporal at ${address} does not answer: ${said}`, { object: address, cause })
   const denied = code === GRPC.permissionDenied || code === GRPC.unauthenticated

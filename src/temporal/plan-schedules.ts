@@ -1,4 +1,4 @@
-/** Which schedules a configuration wants. Pure. */
+/** Derives the Temporal schedules from the configuration. Performs no I/O. */
 import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
 import type { Duration } from '@temporalio/common'
 import { copiesOf } from '../config/copies.ts'
@@ -6,8 +6,9 @@ import type { Config, SourceConfig } from '../config/schema.ts'
 import { type Calendar, parseCalendar } from '../core/calendar.ts'
 import { kindOfSchedule } from '../core/ids.ts'
 
+/** A Temporal schedule that the configuration requires. */
 export interface DesiredSchedule {
-  /** `holdfast/<source or group>/<name>`; `holdfast/keys` and `holdfast/incidents` are of all. */
+  /** `holdfast/<source or group>/<name>`, or `holdfast/keys` or `holdfast/incidents` for the global schedules. */
   id: string
   workflowType:
     | 'backup'
@@ -21,23 +22,26 @@ export interface DesiredSchedule {
     | 'checkKeys'
     | 'notify'
   input: Record<string, string>
-  /** Runs get this with the time behind it. */
+  /** Temporal appends the scheduled time to this ID for each run. */
   workflowId: string
   taskQueue: string
-  /** One line for the UI. */
+  /** A one-line description for the Temporal UI. */
   summary: string
   calendar: Calendar
   timezone: string
-  /** How late a missed run is still made good. */
+  /** How long after its due time a missed run still starts. */
   catchupWindow: Duration
-  /** Spread of sources that share a calendar. */
+  /** The maximum random delay, which spreads out sources that share a calendar. */
   jitter: Duration
 }
 
-/** Every schedule of ours has it; what has it and is not wanted is deleted. */
+/** The prefix of all Holdfast schedule IDs. `holdfast apply` deletes its schedules with this prefix that are no longer configured. */
 export const SCHEDULE_PREFIX = 'holdfast/'
 
-/** A missed backup, proof or retention is made good once; a missed look or segment switch is of no use later. */
+/**
+ * Missed backups, verifications and retention runs are caught up. A missed readiness check or WAL switch is useless later, so its window is
+ * short.
+ */
 const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration; jitter: Duration }> = {
   backup: { catchupWindow: '1 day', jitter: '1 minute' },
   backupWhenDue: { catchupWindow: '1 minute', jitter: '10 seconds' },
@@ -52,13 +56,14 @@ const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration;
 }
 
 const READINESS = 'every 30m'
-/** How often a source is asked whether enough was written. */
+/** How often `backupWhenDue` checks whether a source has enough new entries. */
 const DUE = 'every 1m'
-/** How often somebody may be told of something new. */
+/** How often incidents are evaluated and notifications are sent. */
 const NOTIFY = 'every 1m'
 
 type Wanted = Pick<DesiredSchedule, 'workflowType' | 'input'> & { of: string; name?: string; calendar: string; timezone?: string }
 
+/** Returns all schedules that the configuration requires, sorted by ID. */
 export function planSchedules(config: Config): DesiredSchedule[] {
   const wanted = [
     ...Object.entries(config.sources).flatMap(([name, source]) => [

@@ -1,16 +1,21 @@
-/** A program: replays histories with workflow code, and writes one line of verdict for each into a file: the library prints where it likes. */
+/**
+ * A child process that replays workflow histories and writes one JSON line per result. It writes to a file, because the SDK prints to
+ * stdout and stderr.
+ */
 import { appendFile } from 'node:fs/promises'
 import { text } from 'node:stream/consumers'
 import proto from '@temporalio/proto'
 import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@temporalio/worker'
 import { readBundle } from '../drivers/temporal/read-bundle.ts'
 
+/** The input of this program, as JSON on stdin. `at` is the index of a history in its bundle `file`. */
 export interface ReplayOrder {
   workflowsPath: string
-  /** Which is there, and empty. */
+  /** The path of an existing, empty file for the results. */
   verdicts: string
   histories: { workflowId: string; runId: string; type: string; file: string; at: number }[]
 }
+/** The result of one replay. `error` is set if the replay failed. */
 export interface ReplayVerdict {
   run: string
   error?: string
@@ -30,7 +35,7 @@ async function historyAt(file: string, wanted: number): Promise<Buffer> {
   throw new Error(`${file} has no history ${wanted}`)
 }
 
-// In the order in which they end.
+// Results arrive in the order of completion.
 for await (const { runId, error } of Worker.runReplayHistories({ workflowsPath }, decoded())) {
   const { type, workflowId } = histories.find((history) => history.runId === runId) ?? { type: 'unknown', workflowId: 'unknown' }
   const verdict: ReplayVerdict = { run: `${type} ${workflowId}/${runId}`, ...(error && { error: error.message }) }

@@ -1,4 +1,4 @@
-/** Makes the schedules of a namespace those that the configuration wants. */
+/** Creates, updates and deletes Temporal schedules to match the configuration. */
 import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
 import { createHash } from 'node:crypto'
 import {
@@ -17,7 +17,7 @@ import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-sch
 
 export { type DesiredSchedule, planSchedules } from './plan-schedules.ts'
 
-/** Ids of schedules. */
+/** Schedule IDs by kind of change. */
 export interface ScheduleChanges {
   create: string[]
   update: string[]
@@ -26,14 +26,15 @@ export interface ScheduleChanges {
 }
 
 /**
- * The memo of the started workflow, not of the schedule: an update of a schedule cannot change its own memo, and what
- * `describe` answers of the rest is normalised by the server and does not compare.
+ * The memo key for the hash that detects changed schedules. A hash is needed because the server normalizes the schedule that `describe`
+ * returns. It is stored in the workflow's memo, because an update cannot change the schedule's own memo.
  */
 const HASH = 'holdfastSchedule'
 
 /**
- * With `dryRun` it tells what it would do. Pauses that an operator made survive an update. Schedules with our prefix
- * that start work on this task queue and are no longer wanted are deleted; those of another installation are not.
+ * Applies the configured schedules and returns the changes. With `dryRun`, only computes them.
+ *
+ * A paused schedule stays paused. An obsolete schedule is deleted only if it has the Holdfast prefix and uses the control task queue.
  */
 export async function reconcileSchedules(client: Client, config: Config, { dryRun }: { dryRun: boolean }): Promise<ScheduleChanges> {
   const wanted = planSchedules(config)
@@ -66,7 +67,7 @@ async function unwanted(client: Client, _config: Config, wanted: DesiredSchedule
   const found: string[] = []
   for await (const { scheduleId } of client.schedule.list()) {
     if (!scheduleId.startsWith(SCHEDULE_PREFIX) || keep.has(scheduleId)) continue
-    // The listing lags: it still shows what is gone.
+    // The listing is eventually consistent and may include deleted schedules.
     const there = await describe(client, scheduleId)
     if (there?.action.taskQueue === CONTROL_QUEUE) found.push(scheduleId)
   }
@@ -112,13 +113,13 @@ function withoutHash({
   return {
     spec: { calendars: [calendar, ...instead], ...(skip.length > 0 && { skip }), timezone, jitter },
     action: { type: 'startWorkflow', workflowType, workflowId, taskQueue, args: [input], staticSummary: summary },
-    // A schedule that paused itself after one failed backup would be an outage of its own.
+    // Pausing after a failure would silently stop all later backups.
     policies: { overlap: ScheduleOverlapPolicy.SKIP, catchupWindow, pauseOnFailure: false },
     state: { note: `${summary}; managed by holdfast apply` },
   }
 }
 
-// Of all that is sent: a later version of Holdfast that states something else updates what stands.
+// Hashes the complete definition, so that a Holdfast version with different settings also updates existing schedules.
 function hashOf(schedule: DesiredSchedule): string {
   return createHash('sha256')
     .update(canonicalize(withoutHash(schedule)) ?? '')

@@ -1,4 +1,4 @@
-/** The search attributes of the contract, made known to a namespace. */
+/** Registers Holdfast's search attributes in a Temporal namespace. */
 import type { Client } from '@temporalio/client'
 import type { SearchAttributeType } from '@temporalio/common'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
@@ -8,12 +8,16 @@ import { until } from '../process/wait.ts'
 type Attribute = { name: string; type: SearchAttributeType }
 type Known = Readonly<Record<string, number>>
 
-/** Types as the server's protocol numbers them. */
+/** The numbers of the attribute types in Temporal's protocol. */
 const WIRE: Record<SearchAttributeType, number> = { TEXT: 1, KEYWORD: 2, INT: 3, DOUBLE: 4, BOOL: 5, DATETIME: 6, KEYWORD_LIST: 7 }
 
 const WANTED: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTES)
 
-/** Names that this call added, or would add. Throws where one stands there with another type; may be called again. */
+/**
+ * Registers the missing search attributes and returns their names. Idempotent. With `dryRun`, only returns the names.
+ *
+ * @throws NOT_READY if an attribute exists with a different type, or the server rejects the registration.
+ */
 export async function registerSearchAttributes(client: Client, { dryRun = false } = {}): Promise<string[]> {
   const { namespace } = client.options
   const missing = missingOf(await knownTo(client), namespace)
@@ -37,7 +41,7 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
       },
     )
   }
-  // The server may answer that it has added one that it has not.
+  // The server may report success before the attributes are listed, so poll until they appear.
   await until(async () => missingOf(await knownTo(client), namespace).length === 0, {
     timeoutMs: 30_000,
     everyMs: 100,
@@ -66,7 +70,7 @@ function missingOf(known: Known, namespace: string): Attribute[] {
   return WANTED.filter(({ name }) => known[name] === undefined)
 }
 
-/** `KEYWORD_LIST` as the command line writes it: `KeywordList`. */
+/** Converts a type to the spelling of the Temporal CLI, such as `KEYWORD_LIST` to `KeywordList`. */
 function titled(type: SearchAttributeType): string {
   return type.toLowerCase().replace(/(?:^|_)(\w)/g, (_, letter: string) => letter.toUpperCase())
 }

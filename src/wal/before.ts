@@ -1,13 +1,17 @@
-/** What of a PostgreSQL archive nobody needs who keeps no base backup older than the one that is named. */
+/** Selects and deletes archived WAL files that are no longer needed. */
 import { HoldfastError } from '../core/errors.ts'
 import type { Held } from './contents.ts'
 import { parseWalName } from './names.ts'
 
 /**
- * `oldest` is a segment, or the `.backup` file of a base backup, which is named for the segment that it begins with.
- * Segment numbers count on across timelines, so that older timelines go with it; of a younger one, which may have left before,
- * nothing does. Histories stay: a few bytes that tell where a timeline came from. In the order in which they are to go.
- * Throws INPUT_INVALID, NOT_FOUND.
+ * Returns the files that precede the oldest segment to keep, in deletion order.
+ *
+ * Segment numbers continue across timelines, so earlier segments of older timelines are included. Newer timelines are kept, because they
+ * may have branched off earlier. History files are always kept.
+ *
+ * @param oldest - A segment name, or the name of a base backup's `.backup` file, which starts with its first segment.
+ * @throws INPUT_INVALID if `oldest` is not such a name.
+ * @throws NOT_FOUND if the archive does not contain that segment.
  */
 export function filesBefore(held: readonly Held[], oldest: string, archive: string): Held[] {
   const limit = positionOf(oldest)
@@ -31,7 +35,7 @@ export function filesBefore(held: readonly Held[], oldest: string, archive: stri
     .map(({ file }) => file)
 }
 
-/** Of everything that is named for a segment. The part after the timeline sorts as the log goes, whatever a segment's size. */
+/** Returns the position of a file that is named after a segment. `number` sorts in WAL order for any segment size. */
 function positionOf(name: string): { timeline: number; number: string } | undefined {
   const { kind, timeline } = parseWalName(name)
   if (kind === 'other' || kind === 'history' || timeline === undefined) return undefined

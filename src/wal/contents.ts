@@ -1,4 +1,4 @@
-/** What an archive holds: the segments of each timeline, and where segments are missing between two that are there. */
+/** Lists the contents of a WAL archive: its timelines, gaps and damaged records. */
 import { type Archive, branchesOf, DEFAULT_SEGMENT_BYTES, runsOf, segmentName, wayOf } from '../core/wal.ts'
 import { archivePrefix, parseWalKey, parseWalName } from './names.ts'
 import { findRecord, type ReadingArchive } from './record.ts'
@@ -10,53 +10,56 @@ export interface Timeline {
   segments: number
   first: string
   last: string
-  /** When the last of them was archived. */
+  /** The time at which the last segment was archived. */
   lastAt: string
   storedBytes: number
 }
 
-/** Segments that are missing: no recovery gets past `from` on this way. */
+/** A range of missing segments. Recovery along this path cannot get past `from`. */
 export interface Gap {
   from: string
   to: string
   segments: number
 }
 
+/** A summary of a WAL archive, as `holdfast wal-list` shows it. */
 export interface Contents {
   segmentBytes: number
   timelines: Timeline[]
   gaps: Gap[]
-  /** When the newest of all files was archived; null where nothing is. */
+  /** The time at which the newest file was archived, or null if the archive is empty. */
   newestAt: string | null
-  /** Partial segments, backup labels, histories, and what other engines archived. */
+  /** Number of partial segments, backup labels, history files and files of other engines. */
   others: number
-  /** Of other engines, as far as their names tell an order. */
+  /** Files of other engines whose names form a sequence. */
   series: Series[]
-  /** Of other engines, with names of which nobody can tell whether any are missing between them. */
+  /** Number of files of other engines whose names form no sequence, so that gaps cannot be detected. */
   unread: number
-  /** Objects that no record names: of pushes under way, or that were killed. */
+  /** Number of files that have data but no record, because their push is running or was killed. */
   unrecorded: number
-  /** Where every record was read. What only such a record tells is left out of all else. */
+  /** Files with an invalid record. Present only if all records were read. No other field uses data from these records. */
   unreadable?: Unreadable[]
 }
 
 export interface ContentsOptions {
-  /** What segments of another engine look like, where the configuration says it. */
+  /** The configured regular expression for the segment names of another engine. */
   names?: string | undefined
-  /** Reads every record; else a file is taken for whole by its name. */
+  /** If true, validates every record. Otherwise, a listed file is assumed to be intact. */
   records?: boolean
   signal?: AbortSignal
 }
 
+/** A file in a WAL archive, as derived from the store's listing. */
 export interface Held {
   name: string
-  /** Of what has no record: when its newest object was stored. */
+  /** The modification time of the record or, if the record is missing, of the newest object. */
   archivedAt: Date
   storedBytes: number
-  /** Keys of what is stored of it, but for its record. */
+  /** Keys of the file's data objects, excluding its record. */
   objects: string[]
 }
 
+/** Summarizes an archive from its listing and records. Needs no decryption key. */
 export async function contentsOf(archive: ReadingArchive, { names, records = false, signal }: ContentsOptions = {}): Promise<Contents> {
   const { held, unrecorded } = await heldIn(archive)
   const unreadable = records ? await unreadableOf(archive, namesOf(held), signal) : []
@@ -81,7 +84,10 @@ export async function contentsOf(archive: ReadingArchive, { names, records = fal
   }
 }
 
-/** The log of a PostgreSQL as planning reads it; what is told by records only comes from those that are `readable`. */
+/**
+ * Returns the segment size, segments and timeline histories of a PostgreSQL archive, for recovery planning. Reads records only for the
+ * files in `readable`.
+ */
 export async function postgresLog(archive: ReadingArchive, held: readonly Held[], readable = held): Promise<Archive> {
   return {
     segmentBytes: await segmentBytesOf(archive, readable.filter(isSegment).at(-1)),
@@ -98,7 +104,7 @@ function newestOf(held: readonly Held[]): string | null {
   return times.length === 0 ? null : new Date(times.reduce((one, other) => Math.max(one, other))).toISOString()
 }
 
-/** Every name that is archived, and what stands there under a name without a record. */
+/** Lists an archive. `held` contains the archived files, and `unrecorded` the files that have data but no record. */
 export async function heldIn({ archive, store }: Pick<ReadingArchive, 'archive' | 'store'>): Promise<{ held: Held[]; unrecorded: Held[] }> {
   const found = new Map<string, Held & { record?: Date }>()
   for await (const { key, size, modified } of store.list(archivePrefix(archive))) {
@@ -122,7 +128,7 @@ export async function heldIn({ archive, store }: Pick<ReadingArchive, 'archive' 
   return { held, unrecorded }
 }
 
-/** All segments of a cluster have the size that it was made with. */
+/** Reads the segment size from the newest segment. A cluster's segment size is fixed when the cluster is created. */
 async function segmentBytesOf(archive: ReadingArchive, newest: Held | undefined): Promise<number> {
   const record = newest && (await findRecord(archive, parseWalName(newest.name)))
   return record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES
@@ -154,7 +160,7 @@ function timelinesOf(segments: Held[]): Timeline[] {
   return [...timelines.values()]
 }
 
-/** On the way to each timeline that ends somewhere of its own; what two ways share is told once. */
+/** Returns the gaps along the history of each timeline branch. A gap that several branches share is reported once. */
 export function gapsOf(archive: Archive): Gap[] {
   const gaps = new Map<string, Gap>()
   for (const timeline of branchesOf(archive)) {

@@ -1,4 +1,4 @@
-/** Archived files in a second repository: the same objects and records under the same keys, so that a fetch reads either. */
+/** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
 import { openRecord } from '../catalog/records.ts'
 import { mapConcurrently } from '../catalog/concurrent.ts'
 import { type SendOptions, sendObjects } from '../catalog/copy-objects.ts'
@@ -7,19 +7,21 @@ import { readAll, type Store } from '../storage/store.ts'
 import { parseWalName, recordKeyOf } from './names.ts'
 import { type ReadingArchive, walRecordSchema } from './record.ts'
 
-/** Small segments are what most logs have: the answers of the stores are what takes time. */
+/** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
 const ROUND = 64
 
 export interface WalCopied {
   segments: number
   bytes: number
-  /** What is not sound where it was to come from: it was not brought. */
+  /** Files that were skipped because the original is damaged or has an invalid signature. */
   unsound: { name: string; message: string }[]
 }
 
 /**
- * Safe to repeat: the record comes last, and what has none there is not archived. In rounds, so that a try which was killed
- * leaves no hole far from its end. One that is damaged keeps no other from its copy.
+ * Replicates the named files and skips damaged ones. Idempotent, because each record is written after its data. Batches run in order, so a
+ * killed attempt leaves gaps only in its last batch.
+ *
+ * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
 export async function copyWal(
   from: ReadingArchive & { store: Store },

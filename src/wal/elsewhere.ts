@@ -4,11 +4,16 @@ import type { FetchingArchive } from './fetch.ts'
 
 export interface Found<T> {
   found: T
-  /** The place that gave it, where the first one could not, and why that could not. */
+  /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
   instead?: { place: FetchingArchive; why: string }
 }
 
-/** By what the archive gives; where that is unsound, by the first of its places that gives anything. Throws what the first one threw. */
+/**
+ * Calls `read` on the archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
+ * returns a value.
+ *
+ * @throws The original error if no repository returns a value.
+ */
 export async function readWhole<T>(archive: FetchingArchive, read: (place: FetchingArchive) => Promise<T>): Promise<Found<T>> {
   try {
     return { found: await read(archive) }
@@ -22,7 +27,7 @@ export async function readWhole<T>(archive: FetchingArchive, read: (place: Fetch
   }
 }
 
-/** Another place is asked to help, whatever is wrong with it. */
+/** Ignores every `HoldfastError` except cancellation, so that the next repository is tried. */
 function unhelpful(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }

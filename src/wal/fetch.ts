@@ -1,4 +1,4 @@
-/** Brings one archived file to a path: whole and compared with its digests, or not at all. */
+/** Fetches and validates archived WAL files, with a fallback to replica repositories. */
 import { randomBytes } from 'node:crypto'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -8,17 +8,21 @@ import { createSource } from '../pipeline/read.ts'
 import { archivePrefix, parseWalName } from './names.ts'
 import { findRecord, type ReadingArchive, type WalRecord } from './record.ts'
 
+/** A WAL archive with the identity needed to decrypt its files. */
 export interface FetchingArchive extends ReadingArchive {
   identityFile: string | undefined
-  /** The repository of the copy that is read, where that of the archive does not give it. */
+  /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   copyIn?: string
-  /** Each of the repositories that have it and answer, by itself; absent where there is only one. */
+  /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
   places?(): Promise<FetchingArchive[]>
 }
 
 /**
- * The record of what stands at the destination now, or undefined where nothing is archived under the name. An archive
- * that holds nothing at all is NOT_FOUND: a disk that is not mounted must not look like the end of the log.
+ * Writes an archived file to `destination` atomically, after checking its digests.
+ *
+ * @returns The file's record, or undefined if the file is not archived.
+ * @throws NOT_FOUND if the archive is empty, so that an unmounted disk is not mistaken for the end of the WAL.
+ * @throws INTEGRITY or SIGNATURE_INVALID if the file or its record is damaged.
  */
 export async function fetchWal(
   archive: FetchingArchive,
@@ -46,12 +50,15 @@ export async function fetchWal(
 
 const ASIDE = '.holdfast-'
 
+/** Returns true if the archive contains at least one object. */
 export async function holdsSome({ archive, store }: Pick<ReadingArchive, 'archive' | 'store'>): Promise<boolean> {
   for await (const _ of store.list(archivePrefix(archive))) return true
   return false
 }
 
-/** A store answers the same for a bucket that is not there as for an object; only a listing tells. */
+/**
+ * Throws NOT_FOUND if the archive is empty. Only a listing shows this, because a missing bucket and a missing object give the same error.
+ */
 async function requireSome({ archive, store }: FetchingArchive): Promise<void> {
   if (await holdsSome({ archive, store })) return
   throw new HoldfastError('NOT_FOUND', `the archive ${archive} is empty`, {
@@ -87,7 +94,7 @@ async function write(archive: FetchingArchive, { artifact }: WalRecord, path: st
   }
 }
 
-/** What a fetch left that was killed; one that still runs keeps its own. */
+/** Removes the temporary files of killed fetches. Keeps those whose process is still running. */
 async function removeLeft(destination: string): Promise<void> {
   const begin = `${basename(destination)}${ASIDE}`
   for (const entry of await readdir(dirname(destination)).catch(() => [])) {

@@ -19,7 +19,10 @@ export async function openFile(path: string): Promise<FileHandle> {
   }
 }
 
-/** A segment that was cut would be believed by every recovery: its size is a power of two. */
+/**
+ * Returns the size in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1 GiB, so that recovery never
+ * receives a truncated segment.
+ */
 export async function sizeOf(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
   const found = await file.stat()
   const isSegment = kind === 'segment' || kind === 'partial'

@@ -1,11 +1,11 @@
-/** Names of what an archive keeps, and where each stands in a repository. FORMAT.md specifies the layout. */
+/** The file names, object keys and signed records of a WAL archive, as specified in FORMAT.md. */
 import { HoldfastError } from '../core/errors.ts'
 import { checkKey } from '../storage/keys.ts'
 
-/** Beside the recovery points, not among them: a listing of those never walks over the segments. */
+/** Outside the root of the recovery points, so that listing those does not scan WAL segments. */
 const WAL_ROOT = 'holdfast/wal/v1/'
 const RECORD = 'wal.json'
-/** The folder of names that no PostgreSQL gives. */
+/** The folder for files whose names are not PostgreSQL WAL names. */
 const OTHER = 'other'
 const LONGEST = 200
 
@@ -14,7 +14,7 @@ export type WalKind = 'segment' | 'partial' | 'backup' | 'history' | 'other'
 export interface WalName {
   name: string
   kind: WalKind
-  /** Of PostgreSQL's names. */
+  /** Set only for PostgreSQL WAL names. */
   timeline?: number
 }
 
@@ -25,7 +25,11 @@ const KINDS: [WalKind, RegExp][] = [
   ['history', /^[0-9A-F]{8}\.history$/],
 ]
 
-/** Any single segment of a path is a name; engines other than PostgreSQL have their own. Throws INPUT_INVALID. */
+/**
+ * Classifies a file name and extracts its timeline. Names that PostgreSQL does not use have the kind `other`.
+ *
+ * @throws INPUT_INVALID unless the name is a valid key segment of at most 200 characters.
+ */
 export function parseWalName(name: string): WalName {
   if (name === '' || name.length > LONGEST || name.includes('/') || !isKey(name)) {
     throw new HoldfastError('INPUT_INVALID', `Cannot archive a file named ${JSON.stringify(name)}`, {
@@ -48,14 +52,14 @@ function isKey(name: string): boolean {
 
 export const archivePrefix = (archive: string): string => `${WAL_ROOT}${archive}/`
 
-/** Everything of one name begins with it: the record that says what is archived, and the object that it names. */
+/** Returns the key prefix of a file's record and data objects. */
 export function placeOf(archive: string, { name, timeline }: WalName): string {
   return `${archivePrefix(archive)}${timeline === undefined ? OTHER : name.slice(0, 8)}/${name}/`
 }
 
 export const recordKeyOf = (archive: string, name: WalName): string => `${placeOf(archive, name)}${RECORD}`
 
-/** The name that a key belongs to, and whether it is its record; undefined for what is no part of the archive. */
+/** Returns the file name that a key belongs to, and whether the key is its record. Returns undefined for unrelated keys. */
 export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
   const [, name, file] = /^[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
   return name === undefined ? undefined : { name, isRecord: file === RECORD }

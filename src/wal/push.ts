@@ -1,4 +1,4 @@
-/** Archives one file: resolves only once its content and the record that names it are durable in the store. */
+/** Archives one WAL file. It runs once per segment, so keep its imports light. */
 import { randomBytes } from 'node:crypto'
 import type { FileHandle } from 'node:fs/promises'
 import { basename } from 'node:path'
@@ -22,27 +22,30 @@ export interface WritingArchive extends ReadingArchive {
 
 export interface Pushed {
   name: string
-  /** `same`: it was archived before, with this content. */
+  /** `same` means that the file was already archived with identical content. */
   outcome: 'archived' | 'same'
   plainBytes: number
   storedBytes: number
 }
 
 const MIB = 1024 * 1024
-/** A segment travels in one request, which leaves nothing behind where it is cut short. */
+/** Files up to this size are uploaded in one request, which leaves nothing behind if it is interrupted. */
 const ONE_REQUEST = 64 * MIB
-/** What zstd and age add at most to what cannot be compressed. */
+/** Returns an upper bound for the size of incompressible data after zstd and age. */
 const packed = (bytes: number): number => bytes + Math.ceil(bytes / 100) + MIB
 
 /**
- * Throws STORE_CONFLICT where other content is archived under the name, which stays as it is.
+ * Archives a file, and resolves once its data and record are durable in the store. Idempotent.
  *
- * Never deletes the data of another attempt. If the store ignores `If-None-Match`, that attempt may still replace the record.
- * Data left by a killed attempt is pruned together with the segment.
+ * Never deletes the data of another attempt. If the store ignores `If-None-Match`, that attempt may still replace the record. Data left by
+ * a killed attempt is pruned together with the segment.
+ *
+ * @throws STORE_CONFLICT if different content is archived under the same name. That content is kept.
+ * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.
  */
 export async function pushWal(archive: WritingArchive, path: string, signal?: AbortSignal): Promise<Pushed> {
   const name = parseWalName(basename(path))
-  // A file that another repository already has must not count as archived.
+  // Check the ID first, so that a file found in the wrong repository does not count as archived.
   await archive.store.checkId?.()
   const file = await openFile(path)
   try {
@@ -104,7 +107,7 @@ async function sealRecord({ archive, name, file, signal }: Archiving, artifact: 
   return { record, bytes: seal(archive, walRecordSchema, record).bytes }
 }
 
-/** Under a name of its own for each try: a straggler spoils nothing, and nothing is overwritten. */
+/** Uploads the data under a random key, so that concurrent and stale attempts cannot overwrite each other. */
 async function storeContent(work: Archiving): Promise<{ artifact: WalRecord['artifact'] } | Outcome> {
   const { archive, name, file, path, signal } = work
   const before = await file.stat()
@@ -130,7 +133,7 @@ async function storeContent(work: Archiving): Promise<{ artifact: WalRecord['art
     }
     return { artifact: walRecordSchema.shape.artifact.parse(artifact) }
   } catch (error) {
-    // The winner of two at once took this upload for a leftover.
+    // A concurrent push finished first and aborted this upload as a leftover.
     if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return compareWithWinner(work, error)
     throw error
   }

@@ -7,30 +7,36 @@ import { artifactSchema } from '../core/records.ts'
 import type { Reader } from '../storage/store.ts'
 import { recordKeyOf, type WalName } from './names.ts'
 
+/** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
 export const walRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('wal'),
   archive: z.string(),
   name: z.string(),
   archivedAt: z.iso.datetime({ offset: true }),
-  /** When the engine last wrote to the file: what it logged up to then is in this one and those before it. Absent in older records. */
+  /** The file's modification time. Everything logged up to that time is in this file or an earlier one. Absent in older records. */
   writtenAt: z.iso.datetime({ offset: true }).optional(),
   holdfastVersion: z.string(),
-  /** The digest and the size of the content tell the same file from another one: ciphertext differs each time. */
+  /** The plaintext digest and size are required to compare files, because the ciphertext differs for every push. */
   artifact: artifactSchema.required({ contentBlake3: true, plainBytes: true }),
   encryption: z.object({ recipients: z.array(z.string()) }),
-  /** Of a history file: where the timeline comes from, so that gaps can be told without a key. */
+  /** For a history file, the timeline's ancestry. It allows gap detection without a decryption key. */
   history: z.array(z.object({ timeline: z.number().int(), lsn: z.string() })).optional(),
 })
 export type WalRecord = z.infer<typeof walRecordSchema>
 
+/** The name, store and signature verifier needed to read the records of a WAL archive. */
 export interface ReadingArchive {
   archive: string
   store: Reader
   verifier: Verifier
 }
 
-/** The record of the name, or undefined where nothing is archived. Throws SIGNATURE_INVALID, INTEGRITY. */
+/**
+ * Returns the record of a file, or undefined if the file is not archived.
+ *
+ * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid or belongs to another file.
+ */
 export async function findRecord({ archive, store, verifier }: ReadingArchive, name: WalName): Promise<WalRecord | undefined> {
   const key = recordKeyOf(archive, name)
   const record = await readRecord({ store, verifier }, walRecordSchema, key).then(
@@ -40,7 +46,7 @@ export async function findRecord({ archive, store, verifier }: ReadingArchive, n
       throw error
     },
   )
-  // One that was signed for another name or archive would hand out the wrong log.
+  // A valid record that was copied from another name or archive would supply the wrong WAL.
   if (record && (record.archive !== archive || record.name !== name.name))
     throw misplaced(key, `it belongs to ${record.archive} ${record.name}`)
   return record

@@ -3,7 +3,12 @@ import type { Store } from '../storage/store.ts'
 import type { Held } from './contents.ts'
 import { parseWalName, recordKeyOf } from './names.ts'
 
-/** Stops at the first that is locked, and gives its name: what lies behind it would be cut off from its beginning. */
+/**
+ * Deletes the files in the given order, which must be oldest first. Each record is deleted before its data, so the remaining archived files
+ * are always complete.
+ *
+ * @returns The name of the first locked file, if any. Deletion stops at that file to avoid creating a gap.
+ */
 export async function removeWal(
   { archive, store }: { archive: string; store: Store },
   files: readonly Held[],
@@ -16,10 +21,13 @@ export async function removeWal(
   return undefined
 }
 
-/** A push that takes longer is none any more. */
+/** A push that has no record after this time is considered dead. */
 const ABANDONED_MS = 24 * 3600 * 1000
 
-/** What pushes and removals left that were killed, before the time: it has no record. What is locked stays. */
+/**
+ * Deletes data without a record, which killed pushes and deletions leave behind. Skips data that is locked, less than 24 hours old, or not
+ * older than `before`.
+ */
 export async function removeUnrecorded({ store }: { store: Store }, unrecorded: readonly Held[], before: Date): Promise<void> {
   const until = Math.min(before.getTime(), Date.now() - ABANDONED_MS)
   for (const { objects, archivedAt } of unrecorded) {

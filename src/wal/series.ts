@@ -1,27 +1,28 @@
 /**
- * Names of segments that no PostgreSQL gave: what order they tell, and what is missing in it. Told only where they surely
- * count: by an expression of the configuration, or because most of them follow upon each other.
+ * Detects sequences and gaps in the segment names of engines other than PostgreSQL.
+ *
+ * Names form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
  */
 import { byEntries, type Entries, entriesOf, type Gap, gapsIn } from '../core/log.ts'
 
 export interface Series {
-  /** What the names have in common, with a star for each number; or the expression that they fit. */
+  /** The common shape of the names, with `*` for each number, or the configured pattern. */
   form: string
   counts: 'decimal' | 'hexadecimal' | 'entries'
   files: number
   first: string
   last: string
-  /** Names, or where names have the entries in them, those. */
+  /** Missing ranges, as file names or, if the names contain entry ranges, as entry numbers. */
   gaps: { from: string; to: string; missing: number }[]
 }
 
 export interface Read {
   series: Series[]
-  /** Names of which nobody can tell whether any are missing between them. */
+  /** Names that belong to no series, so that gaps cannot be detected. */
   unread: string[]
 }
 
-/** `names` is an expression with the groups first and last, where the configuration has one. */
+/** Groups names into series. `names` is the optional configured regular expression, with the capture groups `first` and `last`. */
 export function readSeries(all: readonly string[], names?: string): Read {
   const read: Read = { series: [], unread: [...all] }
   const take = (groups: Group[]) => {
@@ -37,7 +38,7 @@ export function readSeries(all: readonly string[], names?: string): Read {
 
 type Told = Entries & {
   counts: Series['counts']
-  /** What stands before and after the digits of a counter. */
+  /** `prefix` and `suffix` are the text around a counter's digits. */
   prefix: string
   digits: string
   suffix: string
@@ -61,14 +62,17 @@ function groupBy(all: readonly string[], read: (name: string) => Told | undefine
   return [...groups.values()]
 }
 
-/** At least every second one begins right where the one before it ended, and none overlap: numbers of another meaning do not. */
+/**
+ * Returns true if no names overlap and at least half directly follow their predecessor. Unrelated numbers, such as timestamps, fail this
+ * test.
+ */
 function isCounting({ members }: Group): boolean {
   const [one] = members
   if (one?.counts === 'hexadecimal') {
     if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== one.digits.length))
       return false
   }
-  // Days follow upon each other but for the ends of months.
+  // Dates appear consecutive, but would show a false gap at the end of each month.
   if (members.every(({ digits }) => isDay(digits))) return false
   const steps = members.slice(1).map(({ first }, index) => first - (members[index]?.last ?? 0))
   return steps.length > 0 && steps.every((step) => step > 0) && 2 * steps.filter((step) => step === 1).length >= steps.length
@@ -90,7 +94,7 @@ function seriesOf({ form, members }: Group): Series {
   return { form, counts, files: members.length, first: one?.name ?? '', last: last?.name ?? '', gaps }
 }
 
-/** As its neighbours are written. */
+/** Formats a missing number in the style of the neighboring names. */
 function nameOf(number: number, members: Group['members']): string {
   const before = members.findLast(({ last }) => last < number)
   if (!before || before.counts === 'entries') return String(number)
@@ -106,7 +110,7 @@ function byExpression(names: string): (name: string) => Told | undefined {
   }
 }
 
-/** Trailing extensions, which may have digits in them: `.wal.lz4`. */
+/** Trailing extensions, which may contain digits, such as `.wal.lz4`. */
 const EXTENSIONS = /(?:\.[A-Za-z][A-Za-z0-9]*)*$/
 const RANGE = /^(\D*|.*\D)(\d+)([-_])(\d+)$/
 const DECIMAL = /^(|.*\D)(\d+)$/

@@ -4,15 +4,16 @@ import { type ErrorCode, isUnsound } from '../core/errors.ts'
 import { parseWalName, recordKeyOf } from './names.ts'
 import { findRecord, type ReadingArchive } from './record.ts'
 
+/** An archived file that cannot be fetched, because its record is damaged or signed with an unknown key. */
 export interface Unreadable {
   name: string
-  /** Of its record. */
+  /** The key of the record. */
   key: string
   code: ErrorCode
   message: string
 }
 
-/** Reads the record of each name; a store that does not answer is thrown. What was removed meanwhile is none of them. */
+/** Reads the record of each file and returns the invalid ones. Skips files that were deleted in the meantime, and rethrows store errors. */
 export async function unreadableOf(archive: ReadingArchive, names: readonly string[], signal?: AbortSignal): Promise<Unreadable[]> {
   const found = await mapConcurrently(names, async (name) => {
     signal?.throwIfAborted()

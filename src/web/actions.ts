@@ -12,6 +12,7 @@ import type { WebParts } from './server.ts'
 
 type Fields = Record<string, string>
 
+/** Registers the form handlers. They start or update a run like the API does, and then redirect to the page of the run. */
 export function addActions(server: FastifyInstance, { client, config }: Pick<WebParts, 'client' | 'config'>): void {
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<{ Body: Fields }>(`/start/${kebab(type)}`, { config: { role: roleToStart(type) } }, async ({ body, person }, reply) => {
@@ -33,7 +34,10 @@ export function addActions(server: FastifyInstance, { client, config }: Pick<Web
     )
 }
 
-/** The fields of a form as the input of a workflow: what was left empty is not there, `target.time` is a part of `target`, and `parts[]` a list. */
+/**
+ * Converts form fields to workflow input. Empty fields are omitted, `target.time` becomes a nested property, and `parts[]` becomes a list
+ * split at commas.
+ */
 export function inputOf(fields: Fields): Record<string, unknown> {
   const input: Record<string, unknown> = {}
   for (const [name, text] of Object.entries(fields)) {
@@ -56,11 +60,14 @@ export function inputOf(fields: Fields): Record<string, unknown> {
   return input
 }
 
-/** What people write, which may look like anything. */
+/** Free-text fields, which are never parsed as JSON, booleans or times. */
 const WORDS = ['reason', 'description']
 const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
 
-/** A time without an offset is one of the time zone that the page names. Lists and the like came out of an input before. */
+/**
+ * A time without an offset is in the server's time zone, which the page displays. JSON values come from hidden fields that repeat an
+ * earlier input.
+ */
 function parsed(text: string): unknown {
   if (text === 'true' || text === 'false') return text === 'true'
   if (LOCAL_TIME.test(text)) return new Date(text).toISOString()

@@ -1,4 +1,4 @@
-/** Tells open pages that something has changed; they read themselves anew. */
+/** Sends server-sent events that tell open pages to reload when the overview changes. */
 import { createHash } from 'node:crypto'
 import type { FastifyInstance } from 'fastify'
 import type { Overview } from '../state/overview.ts'
@@ -11,7 +11,7 @@ export function addEvents(server: FastifyInstance, state: Watched<Overview>): vo
     reply.hijack()
     reply.raw.writeHead(200, { ...(reply.getHeaders() as Record<string, string>), 'content-type': 'text/event-stream' })
     reply.raw.write(': watching\n\n')
-    // What changed between the page and this connection is told, too.
+    // `seen` is the version that the page rendered, so changes made before this connection are reported too.
     let shown = query.seen
     const unwatch = state.watch((overview) => {
       const now = versionOf(overview)
@@ -26,10 +26,10 @@ export function addEvents(server: FastifyInstance, state: Watched<Overview>): vo
   })
 }
 
-/** Where a page that shows this state is told of the next one. */
+/** Returns the URL of the event stream for a page that shows this overview. */
 export const eventsAfter = (overview: Overview): string => `/events?seen=${versionOf(overview)}`
 
-/** The same for two looks that found the same: what grows by itself does not count. */
+/** Hashes the overview without the values that change merely because time passes. */
 function versionOf(overview: Overview): string {
   const { at: _, ...found } = overview
   const version =

@@ -5,12 +5,13 @@ import type { FastifyInstance } from 'fastify'
 import { createMcpServer } from '../mcp/server.ts'
 import type { WebParts } from './server.ts'
 
+/** Serves MCP over HTTP at /mcp. Every caller is treated as an agent, with the role of its token. */
 export function addMcp(server: FastifyInstance, { config, services, client, state }: WebParts): void {
   server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
     const agent = { ...person, agent: true } as const
     const parts = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
     reply.hijack()
-    // A server for each request: nothing is shared between agents.
+    // Create a server per request, so that agents share no state.
     await toNodeHandler(createMcpHandler(() => createMcpServer(parts)))(raw, reply.raw, body)
   })
 }

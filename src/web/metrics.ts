@@ -1,10 +1,10 @@
-/** The same state for Prometheus, with the names that the alert rules of users have. */
+/** Exports the overview as Prometheus metrics. Users' alert rules depend on the metric names. */
 import { Gauge, Registry } from 'prom-client'
 import { isReady } from '../state/groups.ts'
 import type { Health } from '../state/health.ts'
 import type { Overview } from '../state/overview.ts'
 
-/** One value for each thing that has the label; what is undefined is left out. */
+/** Pairs of a label value and a sample. Undefined samples are omitted. */
 type Values = readonly (readonly [name: string, value: number | undefined])[]
 
 /** The values of `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
@@ -20,6 +20,7 @@ export const HEALTH_VALUES: Record<Health, number> = {
 }
 const HEALTH_HELP = '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
 
+/** Renders the overview in the Prometheus text format. */
 export async function metricsOf(overview: Overview): Promise<{ contentType: string; text: string }> {
   const registry = new Registry()
   const gauge = (label: string) => (name: string, help: string, values: Values) => {

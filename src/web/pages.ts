@@ -1,4 +1,4 @@
-/** The routes of the pages. */
+/** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { named } from '../config/named.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
@@ -14,6 +14,7 @@ import { sourcePage } from './pages/source.ts'
 import type { WebParts } from './server.ts'
 import { addEvents } from './events.ts'
 
+/** Registers the routes that render pages. */
 export function addPages(server: FastifyInstance, { state, config, services, client }: WebParts): void {
   const act = ({ person }: FastifyRequest, { at }: Pick<Overview, 'at'>) => ({ person, once: at })
 
@@ -49,7 +50,7 @@ export function addPages(server: FastifyInstance, { state, config, services, cli
 
   server.get<{ Params: { run: string } }>('/runs/:run', async (request, reply) => {
     const run = await describeRun(await client(), request.params.run)
-    // Whoever goes on to another page wants to see there what this run has done.
+    // Invalidate the cached overview, so that the next page reflects the result of this run.
     if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))
     const { ui, namespace } = config.temporal
     const temporalUi = ui && `${ui}/namespaces/${namespace}/workflows/${encodeURIComponent(run.workflowId)}`

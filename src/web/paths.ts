@@ -1,10 +1,12 @@
-/** Addresses of the page and the API, each written once. */
+/**
+ * Defines the default port and URL paths of the web UI and the API. The CLI loads this module at start-up, so keep it free of dependencies.
+ */
 
-/** `verifyRestore` is `verify-restore`. */
+/** Converts camel case to kebab case, such as `verifyRestore` to `verify-restore`. */
 export const kebab = (name: string): string => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
 
-/** The page of a run. */
+/** Returns the path of a run's page in the web UI. */
 export const runPagePath = (run: string): string => `/runs/${encodeURIComponent(run)}`
 
-/** The same run in the API. */
+/** Returns the path of a run in the API. */
 export const runPath = (run: string): string => `/api/v1${runPagePath(run)}`

@@ -1,2 +1,2 @@
-/** Where people find the page unless the command says otherwise. */
+/** The default port of the web server. */
 export const PAGE_PORT = 8600

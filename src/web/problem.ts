@@ -1,24 +1,26 @@
-/** Errors as the API answers them: RFC 9457, with the code and the next step that every error of Holdfast has. */
+/** Converts errors to HTTP responses: RFC 9457 problem details for the API, and error pages for browsers. */
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
 import { EXIT, HoldfastError } from '../core/errors.ts'
 import { type Failure, failureOf } from '../runs/failure.ts'
 
+/** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
 export interface Problem extends Omit<Failure, 'exitCode'> {
   type: string
   title: string
   status: number
-  /** The same as `message`, by the name that the standard gives it. */
+  /** The same text as `message`, under the name that RFC 9457 defines. */
   detail: string
 }
 
+/** Converts any error to a problem document with a suitable HTTP status. */
 export function problemOf(error: unknown): Problem {
   const { exitCode, ...failure } = failureOf(asOurs(error))
   const status = statusOf(failure.code, exitCode, error)
   return { type: `urn:holdfast:error:${failure.code}`, title: TITLES[status] ?? 'Failed', status, detail: failure.message, ...failure }
 }
 
-/** What Fastify refuses: a body that is too large, no JSON, or not what the route takes. */
+/** Converts Fastify's client errors, such as an oversized, malformed or invalid body, to INPUT_INVALID. */
 function asOurs(error: unknown): unknown {
   if (hasZodFastifySchemaValidationErrors(error)) {
     const said = error.validation.map(({ instancePath, message }) =>
@@ -44,7 +46,7 @@ const BY_EXIT: Record<number, number> = {
 function statusOf(code: string, exitCode: number, error: unknown): number {
   const { statusCode } = error as FastifyError
   if (statusCode !== undefined && statusCode >= 400 && statusCode < 500) return statusCode
-  // The configuration is the server's: who asks cannot mend it by asking otherwise.
+  // A configuration error is a server error, because the client cannot fix it by changing the request.
   if (code === 'CONFIG_INVALID' || code === 'SECRET_MISSING') return 500
   return BY_CODE[code] ?? BY_EXIT[exitCode] ?? 500
 }

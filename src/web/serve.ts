@@ -1,4 +1,4 @@
-/** `holdfast serve`: the page, the API and the metrics, until the process is told to stop. */
+/** Starts and stops the web server for `holdfast serve` and `holdfast dev`. */
 import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { readTokens } from '../access/tokens.ts'
@@ -19,23 +19,30 @@ export interface Serving {
   config: Config
   host?: string
   port: number
-  /** Files of a certificate with its chain, and of its key. */
+  /** Paths of the PEM files with the certificate chain and the private key. */
   tls?: { cert: string; key: string } | undefined
 }
 
+/** A listening web server. */
 export interface Served {
   url: string
-  /** False until there is a token: then the page can be read, and nothing can be started from it. */
+  /** False if neither a token nor a proxy is configured. The web UI is then read-only. */
   canAct: boolean
   stop(): Promise<void>
 }
 
+/**
+ * Starts the web server. It listens on the loopback address by default.
+ *
+ * @throws INPUT_INVALID if a non-loopback address lacks authentication or encryption, or a TLS file is unreadable.
+ * @throws BUSY if the port is in use.
+ */
 export async function startPage({ services, config, host = LOOPBACK, port, tls }: Serving): Promise<Served> {
   const canAct = config.access.proxy !== undefined || (await readTokens(config.access.tokensFile)).length > 0
   if (!isLoopback(host)) requireSafe(host, { canAct, isEncrypted: tls !== undefined || config.access.proxy !== undefined })
   const client = createConnection(config.temporal)
   const state = watchOverview(createCollect({ config, services, client: client.connected }))
-  // Whoever opens the page first should not wait for the first look.
+  // Warm the cache, so that the first visitor does not wait.
   state.read().catch(() => {})
   const server = await createWebServer({ state, config, services, client: client.connected }, tls && (await readTls(tls)))
   const stop = async () => {
@@ -57,6 +64,7 @@ export function watchOverview(collect: () => Promise<Overview>): Watched<Overvie
   return { ...cached, read: async () => assessHealth(await cached.read(), Date.now()) }
 }
 
+/** Runs the web server until the process receives SIGINT or SIGTERM. */
 export async function servePage(serving: Serving, onReady: (served: Served) => void): Promise<void> {
   const stopped = new Promise<void>((stop) => {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.once(signal, () => stop())

@@ -1,4 +1,4 @@
-/** The page, the API and the metrics: one process without a state of its own, over the functions of the command line. */
+/** Assembles the stateless Fastify server for the web UI, the API, MCP and the metrics. */
 import { readFile } from 'node:fs/promises'
 import cookie from '@fastify/cookie'
 import formbody from '@fastify/formbody'
@@ -18,11 +18,12 @@ import { problemPage } from './pages/problem.ts'
 import { problemOf } from './problem.ts'
 import { addSignIn } from './sign-in.ts'
 
+/** The dependencies of the route handlers. */
 export interface WebParts {
   state: Watched<Overview>
   config: Config
   services: Collector['services']
-  /** Throws TEMPORAL_UNREACHABLE. */
+  /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
 }
 
@@ -75,7 +76,7 @@ async function addAssets(server: FastifyInstance): Promise<void> {
   }
 }
 
-/** A page for who looks at pages, and a document for programs. */
+/** Responds with an HTML page to browsers, and with a problem document to API clients. */
 function answerProblem(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
   const problem = problemOf(error)
   reply.code(problem.status)

@@ -1,4 +1,4 @@
-/** Who asks: by a token, by the cookie that holds one, or by what a trusted proxy says. */
+/** Authenticates requests by bearer token, session cookie or the headers of a trusted proxy, and serves the sign-in page. */
 import { timingSafeEqual } from 'node:crypto'
 import '@fastify/cookie'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
@@ -12,9 +12,9 @@ import { signInPage } from './pages/sign-in.ts'
 
 declare module 'fastify' {
   interface FastifyContextConfig {
-    /** The role that it takes; viewer where nothing is said. */
+    /** The role that the route requires. Defaults to `viewer`. */
     role?: Role
-    /** Answered to anybody. */
+    /** If set, the route needs no authentication. */
     open?: true
   }
   interface FastifyRequest {
@@ -24,10 +24,11 @@ declare module 'fastify' {
 
 const COOKIE = 'holdfast'
 const MONTH_SECONDS = 30 * 86_400
-/** Until there are tokens: whoever is on this machine may look. */
+/** While no token or proxy is configured, local requests get read-only access as this user. */
 const LOOKER: Person = { name: 'somebody on this machine', role: 'viewer', by: 'place' }
 const SIGN_IN_LIMIT = { max: 10, timeWindow: '1 minute' }
 
+/** Registers the hook that authenticates and authorizes every request, and the routes for signing in and out. */
 export function addSignIn(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
   server.decorateRequest('person')
   server.addHook('onRequest', async (request, reply) => {
@@ -67,7 +68,7 @@ export function addSignIn(server: FastifyInstance, { access }: Pick<Config, 'acc
   server.post('/sign-out', { config: { open: true } }, async (_, reply) => reply.clearCookie(COOKIE, { path: '/' }).redirect('/', 303))
 }
 
-/** Anything else would send whoever signs in to somebody else's page. */
+/** Accepts only paths on this server, to prevent open redirects. */
 const ownPath = (path: string | undefined): string => (path && /^\/(?![/\\])/.test(path) ? path : '/')
 
 async function personOf(request: FastifyRequest, { tokensFile, proxy }: Config['access']): Promise<Person | undefined> {
@@ -92,13 +93,16 @@ function isSame(a: string, b: string): boolean {
 const LOCAL_NAME = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])(:\d+)?$/
 const LOCAL_ADDRESS = /^(::ffff:)?127\.|^::1$/
 
-/** Not by a name that somebody else points at this machine, and not through a proxy, which lets in everybody. */
+/**
+ * Returns true for a direct local request. Checks the Host header to prevent DNS rebinding, and rejects proxied requests, which could come
+ * from anywhere.
+ */
 function fromThisMachine({ headers, socket }: FastifyRequest): boolean {
   const proxied = headers.forwarded ?? headers['x-forwarded-for'] ?? headers.via
   return proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
 }
 
-/** URLs end up in logs, histories and messages. */
+/** Rejects tokens in URLs, because URLs end up in logs, browser histories and messages. */
 function refuseTokenInUrl({ url }: FastifyRequest): void {
   if (!TOKEN.test(url)) return
   throw new HoldfastError('INPUT_INVALID', 'There is a token in the URL, where others can read it', {
@@ -106,7 +110,7 @@ function refuseTokenInUrl({ url }: FastifyRequest): void {
   })
 }
 
-/** What acts is taken from this page and from programs, never from a form of another site. */
+/** Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser client. */
 function refuseForeignSite({ method, headers }: FastifyRequest): void {
   if (method === 'GET' || method === 'HEAD') return
   const site = headers['sec-fetch-site']

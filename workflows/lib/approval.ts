@@ -3,19 +3,19 @@ import type { PairPlan } from '../../src/contract/failover.ts'
 import type { Steering } from './steering.ts'
 import type { View } from './view.ts'
 
-/** Older than this, or than the time that was given for a yes, what the plan saw may no longer be so. */
+/** A plan is rebuilt after its approval if it is older than this, or older than the approval timeout. */
 const FRESH_MS = 60_000
 
 interface Asked {
   view: View
   steering: Steering
   first: PairPlan
-  /** The plan as it would be made now; throws where it may not go on. */
+  /** Builds a fresh plan. Throws if the failover may no longer proceed. */
   again(): Promise<PairPlan>
   requestedBy: string
 }
 
-/** The plan that was approved, as the pair is now: a late yes to what has changed since is asked for anew. */
+/** Returns an approved, current plan. If the plan has changed while it waited for approval, asks for approval again. */
 export async function approvedPlan({ view, steering, first, again, requestedBy }: Asked): Promise<PairPlan> {
   let plan = first
   while (true) {
@@ -30,7 +30,7 @@ export async function approvedPlan({ view, steering, first, again, requestedBy }
   }
 }
 
-/** All but figures, which are never the same twice: how far the standby is behind, how much waits for the archive. */
+/** Compares two plans, ignoring values that change constantly, such as the lag and the archive backlog. */
 function movesAlike(a: PairPlan, b: PairPlan): boolean {
   const compared = ({ lag, text, hash, findings, ...rest }: PairPlan) =>
     JSON.stringify({ ...rest, lagKnown: lag.known, findings: findings.map(({ name, ok }) => `${name} ${ok}`) })

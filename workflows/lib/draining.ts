@@ -1,11 +1,11 @@
-/** Between fence and promotion: what only the old side has reaches the new one, or somebody answers for it. */
+/** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
 import type { DrainSummary, FailoverReport, FenceSummary, PairPlan, PromoteSummary } from '../../src/contract/failover.ts'
 import { stepsOn } from './hosts.ts'
 import type { StepRunner } from './steps.ts'
 import type { View } from './view.ts'
 
-/** A stream that carried all of it needs no longer, unless the standby is busy replaying. */
+/** How long to wait for the standby to replay the streamed WAL. It only takes longer if replay is behind. */
 const STREAM_MS = { planned: 60_000, unplanned: 5_000 }
 
 export interface DrainContext {
@@ -14,12 +14,16 @@ export interface DrainContext {
   acceptLoss: boolean
   view: View
   run: StepRunner
+  /** Collects the guarantees that were waived. */
   lost: string[]
 }
 
 /**
- * What a clean stop left, brought by the stream alone: nothing is touched by looking, and there is a way back. Undefined
- * where that is not known or not so; a planned switch waits for an operator instead, and does not go on without it.
+ * Waits until the standby has replayed up to the clean shutdown of the old primary, by streaming alone. Changes nothing, so the failover
+ * can still be rolled back.
+ *
+ * @returns Undefined if the shutdown was not clean, or if the wait fails in an unplanned failover. A planned switchover waits for an
+ *   operator instead.
  */
 export async function awaitStreamed(context: DrainContext, fence: FenceSummary): Promise<DrainSummary | undefined> {
   const { plan, mode, view, run } = context
@@ -52,7 +56,10 @@ export async function awaitStreamed(context: DrainContext, fence: FenceSummary):
   }
 }
 
-/** Past the point of no return: the old log goes into the archive half-filled, and the old side could not go on behind that. */
+/**
+ * Archives the remaining WAL of the old primary and waits for the standby to replay it. Must run after the point of no return: a partial
+ * segment is archived, so the old primary cannot continue its timeline.
+ */
 export async function drainWal({ plan, acceptLoss, run, lost }: DrainContext, fence: FenceSummary): Promise<DrainSummary> {
   const pushed =
     fence.how === 'stop-instance'
@@ -69,7 +76,7 @@ export async function drainWal({ plan, acceptLoss, run, lost }: DrainContext, fe
       ]),
     say: (r) => `${r.replayedLsn}${r.reached ? '' : ', the end was not reached'}`,
   })
-  // The requester accepted a loss beforehand: it is taken, and named.
+  // The requester accepted data loss in advance, so the run continues and reports the loss.
   if (end?.reached === false) lost.push(`awaitReplay: ${guarantee}`)
   return {
     reachable: (pushed?.reachable ?? false) && (end?.reached ?? false),
@@ -79,13 +86,15 @@ export async function drainWal({ plan, acceptLoss, run, lost }: DrainContext, fe
   }
 }
 
-/** For the archive alone, once the new side works: without it no point in time behind what the old side had sent. */
+/**
+ * Archives the remaining WAL of the old primary after the promotion. The standby already has it, but point-in-time recovery needs it too.
+ */
 export async function archiveRest({ plan, run }: DrainContext, drain: DrainSummary): Promise<DrainSummary> {
   const pushed = await pushRest(plan, run, 'the last writes of the old primary may be missing from the archive', { arrived: true })
   return { ...drain, segments: pushed?.segments ?? 0, detail: `${drain.detail}; ${pushed?.detail ?? 'its archive was left as it is'}` }
 }
 
-/** Where the old side could not be drained, the new one archives what it had received from it and the archive lacks. */
+/** If the old primary could not be drained, has the new primary archive the received WAL that the archive lacks. */
 export async function archiveInherited({ plan, run }: DrainContext, drain: DrainSummary): Promise<DrainSummary> {
   if (drain.reachable) return drain
   const { group, to, toHost } = plan
@@ -118,6 +127,7 @@ const pushRest = (
     say: (r) => r.detail,
   })
 
+/** Describes the worst-case data loss of a failover for its report. */
 export function lossBound(plan: PairPlan, fence: FenceSummary, drain: DrainSummary, promote: PromoteSummary): FailoverReport['loss'] {
   const canary = promote.lastCanary === undefined ? {} : { lastCanary: promote.lastCanary }
   if (fence.clean && drain.reachable)

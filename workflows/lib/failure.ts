@@ -1,4 +1,4 @@
-/** Failures of a run, from the same registry as everywhere: a plain Error would only retry the workflow task for ever. */
+/** Creates and unwraps workflow failures, using the error codes of the shared registry. */
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import { ActivityFailure, ApplicationFailure, ChildWorkflowFailure, TemporalFailure, TimeoutFailure } from '@temporalio/common'
 import { z } from 'zod'
@@ -7,6 +7,11 @@ import { asFailure, ERRORS, type ErrorCode, type FailureParts, partsOfFailure } 
 
 const AWAY = 'WORKER_UNREACHABLE'
 
+/**
+ * Creates a non-retryable failure. Workflows must throw this instead of a plain `Error`, which would retry the workflow task forever.
+ *
+ * `options.next` defaults to the registry's next step for the code.
+ */
 export function failure(
   code: ErrorCode,
   message: string,
@@ -20,7 +25,11 @@ export function failure(
   })
 }
 
-/** The input as its schema has it; else the run ends at once, naming each field and showing an input that works. */
+/**
+ * Validates the input of a workflow and applies its defaults.
+ *
+ * @throws INPUT_INVALID with the invalid fields and a valid example.
+ */
 export function parseInput<T extends WorkflowType>(type: T, input: unknown): z.output<(typeof WORKFLOWS)[T]['schema']> {
   const { schema, example } = WORKFLOWS[type]
   const parsed = schema.safeParse(input ?? {})
@@ -36,15 +45,15 @@ export function parseInput<T extends WorkflowType>(type: T, input: unknown): z.o
 
 interface Told {
   code: string
-  /** With the next step, as the Temporal UI shows it. */
+  /** The message including the next step, as the Temporal UI shows it. */
   whole: string
-  /** Without it. */
+  /** The message without the next step. */
   message: string
   next: string | undefined
   about: Omit<FailureParts, 'reason' | 'next'>
 }
 
-/** What an activity or child ended with, without the layers that Temporal puts around it, as its parts. */
+/** Removes Temporal's activity and child workflow wrappers from an error, and returns its code, message, next step and details. */
 export function partsOf(error: unknown): Told {
   let at: unknown = error
   let step = ''
@@ -52,7 +61,7 @@ export function partsOf(error: unknown): Told {
     if (at instanceof ActivityFailure) step = at.activityType
     at = at.cause
   }
-  // A worker that is away is no surprise, and not its step's fault.
+  // A schedule-to-start timeout means that no worker is running, so it gets its own error code.
   if (at instanceof TimeoutFailure && at.timeoutType === 'SCHEDULE_TO_START')
     return plain(AWAY, `no worker began the step ${step} in time`, ERRORS[AWAY].next)
   if (at instanceof TimeoutFailure && at.timeoutType === 'HEARTBEAT')
@@ -65,13 +74,13 @@ export function partsOf(error: unknown): Told {
 
 const plain = (code: string, message: string, next?: string): Told => ({ code, whole: message, message, next, about: {} })
 
-/** The failure that an activity or child ended with, as it said it: an own next step is the end of its message. */
+/** Returns the code and the full message of the underlying failure. The message may end with a next step. */
 export function rootFailure(error: unknown): { code: string; message: string } {
   const { code, whole } = partsOf(error)
   return { code, message: whole }
 }
 
-/** A refusal that asks for a confirmation, with the command that confirms; any other error as it is. */
+/** Adds the confirming command to an error that asks for a confirmation. Returns other errors unchanged. */
 export function confirmedBy(error: unknown, command: (asked: { recoveryPoint: string; confirm: string }) => string): unknown {
   const { message, about } = partsOf(error)
   const { fingerprint, confirms } = about
@@ -80,7 +89,7 @@ export function confirmedBy(error: unknown, command: (asked: { recoveryPoint: st
   return failure('CONFIRM_MISMATCH', message, { next, details: about })
 }
 
-/** A step that nobody took in time says whose it was, and on which host that is known. Any other error as it is. */
+/** Adds a subject, and the host if it is known, to a WORKER_UNREACHABLE error. Returns other errors unchanged. */
 export function unanswered(error: unknown, whose: string, host?: string): unknown {
   const { code, message, about } = partsOf(error)
   if (code !== AWAY || about.object !== undefined) return error
@@ -90,12 +99,13 @@ export function unanswered(error: unknown, whose: string, host?: string): unknow
   })
 }
 
-/** Nothing went wrong: somebody stopped it, or it has shown what it would replace and was not told to. */
+/** Codes that count as aborted instead of failed: an operator stopped the run, or did not confirm it. */
 const UNHARMED = ['ABORTED', 'CONFIRM_MISMATCH']
 
-/** The next backup or scheduled run does this work, so a lock conflict only postpones it. */
+/** The next backup or scheduled run repeats these workflows, so a lock conflict only postpones their work. */
 const POSTPONABLE = ['retention', 'copyPoints']
 
+/** Returns the outcome to report for a run that ends with this error. */
 export function outcomeOfFailure(error: unknown): 'aborted' | 'skipped' | 'failed' {
   const { code } = rootFailure(error)
   if (isCancellation(error) || UNHARMED.includes(code)) return 'aborted'

@@ -1,4 +1,4 @@
-/** Nothing acknowledges a write on the old side from here: proved on its host, by a command, or attested by two persons. */
+/** Ensures that the old primary accepts no more writes: by stopping it, by a fence command, or by the confirmation of two people. */
 import { ActivityFailure, TimeoutFailure } from '@temporalio/common'
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../../activities/pair.ts'
@@ -20,7 +20,10 @@ export interface FenceContext {
   steering: Steering
 }
 
-/** Goes on until it is fenced, or an operator ends it. A side that is known to run is never attested away. */
+/**
+ * Fences the old primary, and retries until that succeeds or an operator aborts. A manual confirmation is never accepted for a site that is
+ * known to run.
+ */
 export async function fenceOld({ plan, mode, view, steering }: FenceContext): Promise<FenceSummary> {
   let answers = plan.fromReachable
   let again = mode === 'unplanned'
@@ -36,12 +39,12 @@ export async function fenceOld({ plan, mode, view, steering }: FenceContext): Pr
       const { code, message } = rootFailure(error)
       view.step(NAME, 'failed', `${code}: ${message}`)
       if (mode === 'unplanned' && answers && isSilent(error)) {
-        // Its host died since the plan was made: what is meant for such a host comes next.
+        // The host has failed since the plan was made, so fall back to the fence command.
         answers = false
         continue
       }
       if (answers && again && code === 'FENCE_UNPROVEN') {
-        // Once by itself: nobody should have to be woken for what a second look proves, and fencing twice harms nothing.
+        // Retries once without an operator. Fencing is idempotent, and the second attempt may succeed.
         again = false
         continue
       }
@@ -51,7 +54,7 @@ export async function fenceOld({ plan, mode, view, steering }: FenceContext): Pr
       }
       const decision = await askPersons({ plan, view, steering }, `${code}: ${message}`)
       if (decision === 'retry') {
-        // Its worker may be back, and what is proved on the host is worth more than what a command says.
+        // The worker may be running again, and a fence on the host is more reliable than a fence command.
         answers = true
         continue
       }
@@ -61,7 +64,7 @@ export async function fenceOld({ plan, mode, view, steering }: FenceContext): Pr
   }
 }
 
-/** Their word counts only where nothing contradicts it. */
+/** Waits for two operators to confirm the fence. Accepts the confirmation only if the site shows no sign of life. */
 async function askPersons({ plan, view, steering }: Omit<FenceContext, 'mode'>, problem: string): Promise<Attestation | 'retry'> {
   for (let why = problem; ; ) {
     const decision = await steering.attested(NAME, why)
@@ -74,7 +77,7 @@ async function askPersons({ plan, view, steering }: Omit<FenceContext, 'mode'>, 
   }
 }
 
-/** Seen from the new side, and from where the plan was made. */
+/** Probes the old primary from the standby's host and from the control worker. Returns the reason to reject a confirmation, if any. */
 async function contradictionTo({ group, from, fromHost, to, toHost }: PairPlan): Promise<string | undefined> {
   const asked = [{ group, site: from, standby: to }] as const
   const look = { summary: from }
@@ -92,7 +95,10 @@ async function contradictionTo({ group, from, fromHost, to, toHost }: PairPlan):
   }
 }
 
-/** Only its own worker can stop a side cleanly. One that restarts is waited for: it may have died when nobody was served any more. */
+/**
+ * Only the site's own worker can stop it cleanly. A planned switchover waits a minute for that worker, which may have crashed after it
+ * stopped the database.
+ */
 const PATIENCE = { planned: { start: '1m' }, unplanned: {} }
 
 const fenceOnHost = ({ group, from, fromHost, epoch }: PairPlan, mode: 'planned' | 'unplanned'): Promise<FenceSummary> =>
@@ -100,7 +106,7 @@ const fenceOnHost = ({ group, from, fromHost, epoch }: PairPlan, mode: 'planned'
     { group, site: from, epoch, mode },
   ])
 
-/** A command may isolate another host than it was written for, and its read-back look at that one, too. */
+/** Runs the fence command and then probes the site, because the command and its read-back may both target the wrong host. */
 async function fenceByCommand({ group, from, to, toHost }: PairPlan): Promise<FenceSummary> {
   const fence = await pair.fenceByCommand.executeWithOptions({ summary: from }, [{ group, site: from }])
   const { signs } = await stepsOn(toHost).signsOfLife.executeWithOptions({ summary: from }, [
@@ -127,7 +133,12 @@ function attested({ actor, secondPerson, reason }: Attestation): FenceSummary {
   }
 }
 
-/** Only before the point of no return: newer epoch first, so that no straggler promotes behind it. */
+/**
+ * Rolls back the fence before the point of no return. First raises the epoch on the standby, so that a stale attempt cannot promote it
+ * afterwards.
+ *
+ * @throws PAST_NO_RETURN if the standby is already promoted.
+ */
 export async function unfence({ group, from, fromHost, fromReachable, to, toHost, epoch }: PairPlan): Promise<void> {
   const newer = epoch + 1
   const { promoted } = await stepsOn(toHost).revokePromotion({ group, site: to, epoch: newer })

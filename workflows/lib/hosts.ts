@@ -3,4 +3,5 @@ import { proxyActivities } from '@temporalio/workflow'
 import type { HostActivities } from '../../activities/host.ts'
 import { onHost } from './options.ts'
 
+/** Returns a proxy for the failover activities that run on one host's task queue. */
 export const stepsOn = (host: string, timeout?: Parameters<typeof onHost>[1]) => proxyActivities<HostActivities>(onHost(host, timeout))

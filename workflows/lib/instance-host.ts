@@ -1,4 +1,4 @@
-/** Finds a restored instance. It stays on the host where it was made, also when the primary moves. */
+/** Finds the host of a restored instance. An instance stays on its host even if the primary moves. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { RecoverActivities } from '../../activities/recover.ts'
 import type { DiscardInput } from '../../src/contract/inputs.ts'
@@ -7,7 +7,12 @@ import { control, data, onHost } from './options.ts'
 
 const { hostsOf } = proxyActivities<RecoverActivities>(control)
 
-/** The host that has it; none where any data worker does. A host that does not answer is no answer: it may run there. */
+/**
+ * Returns the host that has the instance, or undefined if it is on a data worker.
+ *
+ * @throws SOURCE_UNREACHABLE if it was not found and some hosts did not respond.
+ * @throws NOT_FOUND if no host has it.
+ */
 export async function hostOfInstance({ source, instance, host: named }: DiscardInput): Promise<string | undefined> {
   const { hosts } = named === undefined ? await hostsOf({ source }) : { hosts: [named] }
   const places = hosts.length > 0 ? hosts : [undefined]

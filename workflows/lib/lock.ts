@@ -1,4 +1,4 @@
-/** Exclusion through Temporal: a run asks the lock of a resource, is told yes or who holds it, and gives it back whatever happens. */
+/** Acquires and releases resource locks from a workflow. Each lock is a `resourceLock` workflow. */
 import {
   CancellationScope,
   condition,
@@ -19,22 +19,28 @@ const { acquireLock } = proxyActivities<LockActivities>(control)
 
 export interface LockOptions {
   work: Work
-  /** Queue behind the holder instead of being refused. */
+  /** If true, waits for the holder instead of failing with BUSY. */
   wait: boolean
-  /** Those of the resources that are refused at once even so: a second failover must not begin when the first has ended. */
+  /** Resources that are never waited for, even with `wait`. For example, a second failover must not start when the first one ends. */
   never?: string[]
-  /** Asks for the others all at once: for work that takes them from their holders, whose time to let go must not add up. */
+  /** If true, requests the remaining resources in parallel, so that the grace periods of preempted holders overlap. */
   together?: boolean
+  /** Describes this run to other runs that wait for the lock. */
   what: string
-  /** Shows for whom the run waits. */
+  /** If set, shows the holder that this run waits for. */
   view?: View
 }
 
-/** What this run was told, by resource. A signal has one handler: locks that are taken inside of others share it. */
+/** The lock answers by resource. Module-level, because a signal has only one handler, which nested `withLocks` calls share. */
 const answers = new Map<string, LockAnswer>()
 const takenBy = new Map<string, (by: string) => void>()
 
-/** Runs `body` while holding every resource, taken in one order by all. A pre-emption cancels the body and fails the run as PREEMPTED. */
+/**
+ * Runs `body` while holding all resources, and always releases them. Acquires them in a fixed order to prevent deadlocks.
+ *
+ * @throws BUSY if a resource is held and this run may not wait.
+ * @throws PREEMPTED if a failover takes a resource. This cancels `body`.
+ */
 export async function withLocks<T>(resources: string[], options: LockOptions, body: () => Promise<T>): Promise<T> {
   const { workflowId, runId } = workflowInfo()
   let preemptedBy: string | undefined
@@ -54,7 +60,7 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
   const refusable = [...resources].sort().filter((resource) => never.includes(resource))
   const others = [...resources].sort().filter((resource) => !never.includes(resource))
   try {
-    // In the scope as well: who waits for one lock lets go of another at once when that is taken from it.
+    // Acquisition is cancellable too, so that a run that waits for one lock releases a preempted lock immediately.
     return await scope.run(async () => {
       for (const resource of refusable) await take(resource)
       if (options.together) await Promise.all(others.map(take))
@@ -77,7 +83,7 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
   }
 }
 
-/** Resolves once this run holds the resource; throws BUSY where it may not wait for it. */
+/** Resolves when this run holds the resource. Throws BUSY if the request is refused. */
 async function takeLock(resource: string, { work, wait, never = [], what, view }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
   const who = { workflowId, runId, ...(parent && { parent: { workflowId: parent.workflowId, runId: parent.runId } }) }

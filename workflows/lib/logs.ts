@@ -4,9 +4,9 @@ import type { RetentionActivities } from '../../activities/retention.ts'
 import type { RetentionReport } from '../../src/contract/results.ts'
 import type { LogPlan } from '../../src/core/log-expiry.ts'
 
-/** What goes of one source: kind by kind, each remembered before the next is begun. */
+/** The context for pruning one source. Each step writes its audit record with `remember` before the next step starts. */
 export interface Pruning {
-  /** With a repository: the copies there. */
+  /** With `repository`, that replica repository is pruned. */
   at: { source: string; repository?: string }
   dryRun: boolean
   plan: RetentionReport
@@ -14,7 +14,10 @@ export interface Pruning {
   remember(report: object): Promise<void>
 }
 
-/** What goes is looked for first, and written down as it was found, however often its going is tried. */
+/**
+ * Prunes each `holdfast wal-push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
+ * deletion.
+ */
 export async function pruneLogs(
   { at, dryRun, plan, activities, remember }: Pruning,
   leaving: string[],
@@ -36,7 +39,7 @@ export async function pruneLogs(
   return keepLogs.length > 0 ? { logs } : {}
 }
 
-/** For whoever looks at the run. */
+/** Summarizes the pruned archives for the progress display. */
 export function logsOf({ logs = [] }: RetentionReport, dryRun: boolean): string {
   return logs
     .map(({ archive, segments, left, locked }) => {

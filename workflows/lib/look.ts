@@ -1,4 +1,4 @@
-/** Both sides of a pair as their own hosts see them, within seconds: a host that does not answer is a finding, not a wait. */
+/** Inspects both sites of a failover group through their own workers, and builds a plan from the results. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { HostActivities } from '../../activities/host.ts'
 import type { PairActivities } from '../../activities/pair.ts'
@@ -8,12 +8,17 @@ import { control, onHost } from './options.ts'
 
 const pair = proxyActivities<PairActivities>(control)
 const PATIENCE = { start: '6s', close: '30s' }
-/** A worker that died while it looked is another than a host that is gone: the next one may be there already. */
+/** Retries once if a worker dies during the probe, because its replacement may already be running. */
 const AGAIN = { heartbeatTimeout: '5s', retry: { initialInterval: '500ms', maximumAttempts: 2 } } as const
 
-/** Where the side that is needed does not answer there is nowhere to go yet: a worker that hangs is likelier than a host that is gone. */
+/** Maximum number of probe rounds while a required site does not respond. A hanging worker is more likely than a lost host. */
 const LOOKS = 3
 
+/**
+ * Probes the sites and returns the plan for `mode`.
+ *
+ * @param sites - The host of each site, by site name.
+ */
 export async function planFor(group: string, sites: Record<string, string>, mode: PairMode): Promise<PairPlan> {
   let facts = await lookAtAll(group, sites)
   for (let looks = 1; looks < LOOKS && !answers(facts, mode); looks++) facts = await lookAtAll(group, sites)
@@ -27,6 +32,7 @@ function answers(facts: Record<string, SiteFacts>, mode: PairMode): boolean {
     : sides.every(({ reachable }) => reachable)
 }
 
+/** Probes all sites in parallel. A site that does not respond in time is returned with `reachable: false`. */
 export async function lookAtAll(group: string, sites: Record<string, string>): Promise<Record<string, SiteFacts>> {
   const seen = Object.entries(sites).map(async ([site, host]) => [site, await look(group, site, host)] as const)
   return Object.fromEntries(await Promise.all(seen))

@@ -1,10 +1,11 @@
-/** Options of activities, one group for each kind of work. Cancellation types are always stated: unset behaves as TRY_CANCEL. */
+/** Defines the task queues, timeouts and retry policies of activities. */
 import { ActivityCancellationType, type ActivityOptions } from '@temporalio/workflow'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, PRIORITY, type Work } from '../../src/contract/vocabulary.ts'
 
+/** Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL. */
 const wait = { cancellationType: ActivityCancellationType.WAIT_CANCELLATION_COMPLETED }
 
-/** Small calls: the catalogue, the lock, DNS. */
+/** Options for short activities on the control queue, such as catalog reads, locks and DNS updates. */
 export const control: ActivityOptions = {
   ...wait,
   taskQueue: CONTROL_QUEUE,
@@ -12,24 +13,29 @@ export const control: ActivityOptions = {
   heartbeatTimeout: '12s',
   retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 },
 }
-/** Bytes: few attempts, and a heartbeat short enough that a pre-emption gets through within ten seconds. */
+/** Options for data transfers. The heartbeat timeout is short enough for a preemption to take effect within ten seconds. */
 const movement: ActivityOptions = {
   ...wait,
-  // A day of work, and as long behind others that have the worker's slots.
+  // One day of work, plus one day of waiting for a free slot on the worker.
   startToCloseTimeout: '48h',
   heartbeatTimeout: '10s',
   retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
 }
+/** Options for data transfers on the shared data queue. */
 export const data: ActivityOptions = { ...movement, taskQueue: DATA_QUEUE }
 /**
- * Where steps have to wait for each other, the work of higher priority goes first. A worker takes each step at once and lets it
- * wait itself: on a host, one that nobody takes in time means that no worker is there.
+ * Returns the options for a data transfer on `host`, or on any data worker. `work` sets the priority for the worker's concurrency limit.
+ * Workers accept every task immediately, so a schedule-to-start timeout on a host means that no worker is running.
  */
 export const dataOn = (host: string | undefined, work: Work): ActivityOptions => ({
   ...(host ? { ...movement, taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : data),
   priority: { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
 })
-/** A step on one host of a pair: a host whose worker does not answer is a finding, not a wait. */
+/**
+ * Returns the options for an activity on a site's host. The short schedule-to-start timeout detects a missing worker quickly.
+ *
+ * @param timeout - Overrides the schedule-to-start (`start`) and start-to-close (`close`) timeouts.
+ */
 export const onHost = (host: string, timeout: { start?: string; close?: string } = {}): ActivityOptions => ({
   ...wait,
   taskQueue: hostQueue(host),
@@ -38,7 +44,7 @@ export const onHost = (host: string, timeout: { start?: string; close?: string }
   heartbeatTimeout: '10s',
   retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '10s', maximumAttempts: 3 },
 })
-/** Undoing goes on until it is done, except on a host whose worker is away: then the run ends and says what it left there. */
+/** Options for rollback activities on the control queue, which are retried without limit. */
 export const compensation: ActivityOptions = {
   ...wait,
   taskQueue: CONTROL_QUEUE,
@@ -46,10 +52,13 @@ export const compensation: ActivityOptions = {
   heartbeatTimeout: '30s',
   retry: { initialInterval: '1s', maximumInterval: '30s' },
 }
-/** Short: what waits for the lock that is held meanwhile may be a failover, and the host that is away the reason for it. */
+/**
+ * Returns the options for a rollback on `host`, or on any data worker. Fails after 15 seconds if the host has no worker, because a failover
+ * may be waiting for this run's locks.
+ */
 export const undoOn = (host: string | undefined): ActivityOptions =>
   host
     ? { ...compensation, taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
     : { ...compensation, taskQueue: DATA_QUEUE }
-/** For removing the leftovers of a failed run. A source or repository that stays away must not keep the run, and its locks, for ever. */
+/** Limits a cleanup to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
 export const cleanupOf = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })

@@ -1,6 +1,6 @@
 /**
- * The other side of a pair while this one is restored: fenced before the data change, so that no failover brings back what
- * is being replaced, and made a standby of what was restored afterwards.
+ * Handles the standby site while the primary is restored in place. The standby is fenced before the commit, so that a failover cannot bring
+ * back the replaced data, and is rebuilt afterwards.
  */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../../activities/pair.ts'
@@ -15,29 +15,32 @@ import type { View } from './view.ts'
 
 const { describeGroup } = proxyActivities<PairActivities>(control)
 
+/** The actions on the standby site, in the order in which a restore calls them. */
 export interface OtherSide {
-  /** Right before the data change. */
+  /** Fences the standby. Call it right before the commit. */
   fence(): Promise<void>
-  /** They have: from here on nobody may go on with what this side has. */
+  /** Notes that the commit succeeded. A rollback no longer restarts the standby with its old data. */
   swapped(): void
-  /** What is said is a warning: the side that was restored takes writes all the same. */
+  /** Rebuilds the standby. A failure becomes a warning, because the restored primary works without it. */
   follow(requestedBy: string): Promise<{ notes: string[]; warnings: string[] }>
 }
 
 interface Restoring {
   group: string
-  /** Of the side that is restored. */
+  /** The host of the site that is restored. */
   host: string | undefined
   view: View
   saga: Saga
 }
 
-/** How far the other side is: from `fenced` on the data may have changed. */
+/** The state of the standby. From `fenced` on, the primary's data may have been replaced. */
 type Stage = 'serves' | 'fencing' | 'fenced' | 'swapped'
 
 /**
- * Refuses what could not be fenced later, and what would lose what nobody else has, before anything is touched. Called before
- * the undo of the restore is registered: it is taken back after that.
+ * Checks the standby before anything changes, and registers the rollback of its fence. Call it before registering the restore's own
+ * rollback, which must run first.
+ *
+ * @throws NOT_READY if the standby cannot be fenced, or may have data that exists nowhere else.
  */
 export async function lookAtOther({ group, host, view, saga }: Restoring): Promise<OtherSide> {
   const { sites } = await describeGroup({ group })
@@ -49,7 +52,7 @@ export async function lookAtOther({ group, host, view, saga }: Restoring): Promi
   const there = stepsOn(sites[site] ?? '', { close: '10m' })
   let stage: Stage = 'serves'
   saga.undoBy(`fence ${site}`, async () => {
-    // What was down or fenced before stays so: it may be a primary of before.
+    // A site that was down or fenced before is not started, because it may be a former primary.
     if (facts[site]?.role !== 'standby' || stage === 'serves' || stage === 'swapped') return
     if (stage === 'fenced') await requireTogether(() => there.isApart({ group, site, primary }), { group, primary, site })
     await there.unfence({ group, site, epoch: epoch + 1 })
@@ -89,7 +92,7 @@ async function streams(group: string, sites: Record<string, string>): Promise<bo
   return findings.every(({ ok }) => ok)
 }
 
-/** What only the other side had, as a primary of before. */
+/** Returns warnings about data that existed only on the standby, as on a former primary. */
 function ownOf({ standby, lost, kept }: StandbyReport): string[] {
   return [
     ...(lost.transactions > 0 ? [`${lost.transactions} transactions existed only on ${standby}: ${lost.exported.join(', ')}`] : []),
@@ -100,7 +103,7 @@ function ownOf({ standby, lost, kept }: StandbyReport): string[] {
 
 type Sides = Record<'group' | 'primary' | 'site', string>
 
-/** Throws where the data have changed, and where nobody can tell. */
+/** Throws STANDBY_UNHEALTHY if the primary's data was replaced, or if that cannot be determined. */
 async function requireTogether(look: () => Promise<{ apart: boolean }>, { group, primary, site }: Sides): Promise<void> {
   const { apart } = await look().catch((error: unknown) => {
     throw failure(

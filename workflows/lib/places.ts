@@ -1,4 +1,4 @@
-/** A point that its repository no longer gives back whole, looked for where it has copies. */
+/** Retries an operation on a replica when a repository cannot provide an intact recovery point. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import { AT_FAULT } from '../../src/core/places.ts'
@@ -7,32 +7,36 @@ import { control } from './options.ts'
 
 const { otherPlace } = proxyActivities<ProofActivities>(control)
 
-/** Spread into what an activity is asked: empty where the point is in the repository of its source. */
+/** Selects a replica repository when spread into an activity input. Empty for the source's own repository. */
 export interface Place {
   repository?: string
 }
 
+/** A recovery point and the repository to try first. */
 export interface Whereabouts {
   source: string
   id: string
   place: Place
-  /** Somebody named the repository: no other one is asked. */
+  /** True if the user named the repository, which disables the fallback. */
   fixed: boolean
 }
 
 export interface Looked<T> {
   result: T
   place: Place
-  /** Where else it was looked at before, and what was wrong there. */
+  /** One warning for each repository that failed. */
   warnings: string[]
 }
 
-/** It may be readable at once elsewhere. */
+/** This error also causes a fallback, because a replica may be readable without a retrieval. */
 const ARCHIVED = 'POINT_ARCHIVED'
 
 /**
- * Looks at the point where it is, and where that fails in the next repository that has it. `problemOf` says what of a result
- * is the fault of the repository. Where no other one has the point, it ends as the first look did.
+ * Runs `action` on a recovery point. If the repository is at fault, repeats it on each replica in turn. If all fail, returns the result or
+ * throws the error of the first repository.
+ *
+ * @param findProblem - Returns a description if a result shows a fault of the repository.
+ * @throws POINT_ARCHIVED if all fail and a replica is in an archive storage class.
  */
 export async function wherever<T>(
   { source, id, place, fixed }: Whereabouts,
@@ -60,7 +64,7 @@ export async function wherever<T>(
   }
 }
 
-/** Whoever names that repository waits until it is thawed. */
+/** The suggested commands name the repository, which makes the run retrieve that replica. */
 function onlyArchived(source: string, id: string, repository: string, why = ''): Error {
   return failure('POINT_ARCHIVED', `${why}; the copy of ${id} in ${repository} is in an archive storage class`, {
     object: id,

@@ -1,25 +1,28 @@
-/** A fenced side made a streaming standby again. Nothing of it is changed before what only it has was exported. */
+/**
+ * Turns a fenced site into a streaming standby: by rejoining after a clean switchover, or by exporting its lost writes and rebuilding it.
+ */
 import type { LostWrites, PairPlan, StandbyReport } from '../../src/contract/failover.ts'
 import { failure, rootFailure } from './failure.ts'
 import { stepsOn } from './hosts.ts'
 import type { StepRunner } from './steps.ts'
 import type { View } from './view.ts'
 
-/** Moving a whole data directory takes as long as it takes. */
+/** Uses a 12-hour timeout, because these activities may copy a whole data directory. */
 const hours = (host: string) => stepsOn(host, { close: '12h' })
 
+/** The report for a site without lost writes. */
 export const NOTHING: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
 interface How {
   view: View
   run: StepRunner
-  /** Nothing is there that its primary has not had: it is not exported, and no copy of it stays. */
+  /** True if all data of the site came from the primary. Nothing is exported, and the old data is not kept. */
   worthless?: boolean
 }
 
 type Export = Pick<StandbyReport, 'lost'> & { whole: boolean }
 
-/** What only this side has. Where not all of it is exported an operator decides before anything there is changed. */
+/** Exports the writes that exist only on this site. If the export is incomplete, an operator decides before the site changes. */
 async function exportLost({ group, epoch, from: primary, to: site, toHost }: PairPlan, run: StepRunner): Promise<Export> {
   let found: LostWrites | undefined
   const exported = await run<LostWrites>({
@@ -46,7 +49,7 @@ function requireWhole(site: string, { known, why, transactions, warnings = [] }:
   throw failure('SOURCE_UNFIT', `${what}: ${warnings.join('; ')}`, { object: site, next, details: { warnings } })
 }
 
-/** The side that the survey moves to, by rewind or else by a new copy. */
+/** Rebuilds the plan's `to` site as a standby of its `from` site. Uses a rewind, and falls back to a new clone if the rewind fails. */
 export async function rebuildSide(
   survey: PairPlan,
   { view, run, worthless }: How,
@@ -78,12 +81,12 @@ export async function rebuildSide(
     name: `awaitStreaming ${site}`,
     act: () => hours(fromHost).awaitStreaming.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }]),
   })
-  // As soon as the site streams and before anything else may end the run: one left behind would stand in the next one's way.
+  // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
   const kept = whole ? await removeKept(survey, run) : made?.kept
   return { method, ...(methodReason !== undefined && { methodReason }), lost, ...(kept !== undefined && { kept }) }
 }
 
-/** The folder of the copy, where it stays all the same. */
+/** Deletes the old data of a rebuilt site. Returns its directory if it is kept because the export was incomplete. */
 export async function removeKept({ group, to: site, toHost }: PairPlan, run: StepRunner): Promise<string | undefined> {
   const left = await run<{ kept?: string }>({
     name: 'removeKept',

@@ -1,4 +1,4 @@
-/** A run leaves a signed record of how it ended, whichever way: what nobody wrote down cannot be shown to an auditor. */
+/** Writes a signed audit record of how a run ended, whether it succeeded, failed or was cancelled. */
 import { CancellationScope, proxyActivities } from '@temporalio/workflow'
 import type { EvidenceActivities } from '../../activities/evidence.ts'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
@@ -9,7 +9,7 @@ import { outcomeOfFailure, rootFailure, unanswered } from './failure.ts'
 import { control } from './options.ts'
 import type { View } from './view.ts'
 
-/** A store that is away must not keep a failover from ending: two minutes, then the run says that its record is missing. */
+/** Limited to two minutes, so that an unreachable store cannot keep a failover open. The run then reports the missing record. */
 const { writeEvidence } = proxyActivities<EvidenceActivities>({ ...control, scheduleToCloseTimeout: '2m' })
 
 /** These workflows need only read access. The store has retried an unreachable repository already, so they do not retry it again. */
@@ -20,13 +20,17 @@ const WITHOUT_STORE_RETRY = { retry: { ...control.retry, nonRetryableErrorTypes:
 export const warnIfNotRecorded = ({ id, notRecorded }: Pick<VerificationResult, 'id' | 'notRecorded'>): string[] =>
   notRecorded ? [`no record of the verification of ${id} was written: ${notRecorded.message}`] : []
 
+/** Identifies a run in its audit record. */
 export interface About {
   workflow: WorkflowType
   source?: string
   group?: string
   requestedBy?: string
 }
-/** What was done stays done where it cannot be recorded: the run ends degraded then, and its result says why. */
+/**
+ * Runs the body of a workflow, writes its audit record and publishes its outcome. If the record of a successful run cannot be written, the
+ * outcome is degraded and `recordMissing` has the reason.
+ */
 export async function recorded<T extends object>(
   view: View,
   about: About,
@@ -51,7 +55,7 @@ export async function recorded<T extends object>(
   return { ...result, ...ended }
 }
 
-/** Undefined, or why there is no record. A cancelled run is recorded, too. */
+/** Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined. */
 export async function record(view: View, about: About, outcome: Outcome, report: object): Promise<string | undefined> {
   const { requestedBy, ...place } = about
   const { log } = view.state

@@ -10,7 +10,7 @@ export interface Rejoin {
   view: View
 }
 
-/** True once the side that the plan demoted streams from the other. */
+/** Makes the demoted site a standby after a clean switchover, which needs no rewind. Returns true once it streams. */
 export async function rejoin({ plan, run, view }: Rejoin): Promise<boolean> {
   const { group, from: site, fromHost: host, to: primary, toHost: primaryHost, epoch } = plan
   view.phase('rejoin')

@@ -1,17 +1,20 @@
-/** Undo before act: a compensation is registered before its step and must be harmless where the step never ran. */
+/** Rolls back the completed steps of a failed workflow (the saga pattern). */
 import { ApplicationFailure } from '@temporalio/common'
 import { CancellationScope, log } from '@temporalio/workflow'
 import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
 import { partsOf, rootFailure } from './failure.ts'
 
+/** A stack of rollback actions. */
 export interface Saga {
+  /** Registers a rollback action. Call it before the step; the action must be harmless if the step never ran. */
   undoBy(name: string, undo: () => Promise<unknown>): void
-  /** Past this nothing is undone any more. */
+  /** Discards all registered actions, at a point of no return. */
   forget(): void
-  /** Newest first, all of them, whatever fails; in a scope that a cancel does not reach. Returns what could not be undone. */
+  /** Runs all actions in reverse order, even if some fail or the run is cancelled. Returns the failed actions. */
   compensate(): Promise<{ name: string; error: string }[]>
 }
 
+/** Creates an empty saga. `onUndo` is called after each successful rollback action. */
 export function createSaga(onUndo?: (name: string) => void): Saga {
   let undos: { name: string; undo: () => Promise<unknown> }[] = []
   return {
@@ -43,8 +46,10 @@ export function createSaga(onUndo?: (name: string) => void): Saga {
 }
 
 /**
- * Runs the body and undoes where it fails: inside the locks that it is called in, so that nobody meets what is half undone.
- * The failure stays what it was, unless something could not be undone: then it says so, under `stuck` where that is given.
+ * Runs `body` and rolls back the saga if it fails. Call it inside `withLocks`, so that no other run sees a partial rollback. Rethrows the
+ * error, with any rollback failures added to its message.
+ *
+ * @param rollbackFailureCode - Replaces the error code if the rollback fails.
  */
 export async function undoing<T>(saga: Saga, body: () => Promise<T>, stuck?: ErrorCode): Promise<T> {
   try {

@@ -1,23 +1,25 @@
-/** Where a run lets operators act: at its gates, at the plan's approval, and at a step that is out of retries. */
+/** Lets operators control a running failover: approve its plan, pause or abort it, retry or skip a step, and confirm a fence. */
 import { condition } from '@temporalio/workflow'
 import type { Attestation } from '../../src/contract/messages.ts'
 import { failure } from './failure.ts'
 import { type Decision, type PlanShown, registerUpdates, type Said } from './updates.ts'
 import type { View } from './view.ts'
 
+/** The points at which a workflow waits for operators. */
 export interface Steering {
-  /** Waits while paused; ends the run once it was aborted. Called before each step. */
+  /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
   gate(): Promise<void>
-  /** Shows the plan and waits for enough approvals by others than the requester. Resolves at once where none is needed. */
+  /** Shows the plan and waits for enough approvals from people other than the requester. Throws REJECTED if it is rejected. */
   approved(plan: PlanShown): Promise<void>
-  /** Parks the run until an operator decides about a step that is out of retries. */
+  /** Waits until an operator retries or skips a step that has exhausted its retries. */
   decide(step: string, why: string, skippable: boolean): Promise<Decision>
-  /** Parks until two persons attest that the old side accepts no writes, or the step is tried again. */
+  /** Waits until two people confirm that the old primary accepts no writes, or an operator retries the step. */
   attested(step: string, why: string): Promise<Attestation | 'retry'>
-  /** From here on nothing is undone: abort is refused. */
+  /** Marks the point of no return, after which an abort is refused. */
   passNoReturn(): void
 }
 
+/** Registers the update handlers for operator actions. Call it once per run. */
 export function createSteering(view: View): Steering {
   const { state } = view
   const said: Said = { view, decisions: new Map() }
@@ -72,7 +74,7 @@ export function createSteering(view: View): Steering {
       const heard = () => said.attestation !== undefined || said.decisions.has(step)
       await park({ step, skippable: false, attestable: true }, why, ['attestFenced', 'retryStep', 'abort'], heard)
       const { attestation } = said
-      // It is looked into, and may be asked for again.
+      // Each confirmation is used once. If Holdfast rejects it, operators must confirm again.
       delete said.attestation
       return attestation ?? 'retry'
     },

@@ -1,4 +1,4 @@
-/** One step of a plan: gate, act, and, when it is out of retries, an operator's decision instead of a half-done run. */
+/** Runs the steps of a failover, and lets an operator retry or skip a step that has exhausted its retries. */
 import { isCancellation } from '@temporalio/workflow'
 import { rootFailure } from './failure.ts'
 import type { Steering } from './steering.ts'
@@ -7,16 +7,16 @@ import type { View } from './view.ts'
 export interface Step<T> {
   name: string
   act: () => Promise<T>
-  /** The guarantee that is lost when an operator skips it; without one it cannot be skipped. */
+  /** The guarantee that is lost if an operator skips the step. Without it, the step cannot be skipped. */
   lostWhenSkipped?: string
-  /** A few words about the result, for the step table. */
+  /** Summarizes the result for the progress display. */
   say?: (result: T) => string
 }
 
+/** Runs one step. Returns undefined if an operator skipped it. */
 export type StepRunner = <T>(step: Step<T>) => Promise<T | undefined>
 
-/** Undefined where an operator skipped the step; `lost` then has the guarantee that went with it. */
-/** For a run that nobody watches: what fails ends it. */
+/** Creates a runner that never waits for an operator: a failed step fails the run. */
 export function plainSteps(view: View): StepRunner {
   return async ({ name, act, say }) => {
     view.step(name, 'running')
@@ -31,6 +31,7 @@ export function plainSteps(view: View): StepRunner {
   }
 }
 
+/** Creates a runner that waits for an operator when a step fails. Appends the guarantee of each skipped step to `lostGuarantees`. */
 export function createStepRunner(view: View, steering: Steering, lost: string[]): StepRunner {
   return async (step) => {
     while (true) {

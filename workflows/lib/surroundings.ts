@@ -1,4 +1,4 @@
-/** Applications are down while their source is replaced, and back as they were, whether that succeeds or not. */
+/** Stops dependent applications during a restore in place, and restarts them whether it succeeds or fails. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { ApplicationActivities, Around, Surroundings } from '../../activities/applications.ts'
 import { rootFailure } from './failure.ts'
@@ -6,7 +6,7 @@ import { dataOn, undoOn } from './options.ts'
 import type { Saga } from './saga.ts'
 import type { View } from './view.ts'
 
-/** Stops each in order; starting them again is the saga's until `start` has done it. */
+/** Stops the applications in order, and registers their restart with the saga. Call the returned `start` after a successful restore. */
 export async function stopApplications({ applications }: Surroundings, saga: Saga, view: View): Promise<{ start(): Promise<string[]> }> {
   const stopped: (Around & { again(on: ApplicationActivities): Promise<void> })[] = []
   for (const one of applications) {
@@ -21,7 +21,7 @@ export async function stopApplications({ applications }: Surroundings, saga: Sag
     view.step(`stop ${application}`, 'done', state.replicas === undefined ? undefined : `${state.replicas} replicas before`)
   }
   return {
-    /** Last stopped, first started. What was restored stands also where one does not start: that is told. */
+    /** Starts the applications in reverse order. Returns failures as warnings, because the restore itself has succeeded. */
     async start() {
       const problems: string[] = []
       for (const { name, host, again } of stopped)
@@ -31,7 +31,7 @@ export async function stopApplications({ applications }: Surroundings, saga: Sag
   }
 }
 
-/** Has each projection built anew, one after the other; gives back what went wrong. */
+/** Rebuilds the projections in order. Returns one warning per failure. */
 export async function rebuildProjections({ projections }: Surroundings, view: View): Promise<string[]> {
   const problems: string[] = []
   for (const { name: projection, host } of projections) {
@@ -42,7 +42,7 @@ export async function rebuildProjections({ projections }: Surroundings, view: Vi
   return problems
 }
 
-/** Asks each in turn whether what was restored is well; gives back what went wrong. */
+/** Runs the named checks in order after a restore in place. Returns one warning per failure. */
 export async function askAfterwards(names: readonly string[], view: View, ask: (name: string) => Promise<unknown>): Promise<string[]> {
   const problems: string[] = []
   for (const name of names) problems.push(...(await told(view, name, () => ask(name))))

@@ -1,7 +1,4 @@
-/**
- * The part that failover and failback share: fence, drain, the point of no return, promote, traffic, first good write.
- * Every phase ends where the next begins, so that they add up to the whole.
- */
+/** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
 import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { PairActivities } from '../../activities/pair.ts'
 import {
@@ -52,7 +49,12 @@ export interface Clock {
   phases(): Phases
   total(): number
 }
-/** Phases without gaps: each mark ends one and begins the next. */
+/**
+ * Creates a timer for the phases of a failover, in seconds. Each mark ends one phase and starts the next, so the phases add up to the
+ * total.
+ *
+ * @param from - The start time in epoch milliseconds.
+ */
 export function createClock(from: number): Clock {
   const phases = Object.fromEntries(PHASES.map((name) => [name, 0])) as Phases
   let last = from
@@ -67,6 +69,7 @@ export function createClock(from: number): Clock {
   }
 }
 
+/** Executes an approved plan. Until the point of no return, the saga can roll back the fence; after it, the run cannot be cancelled. */
 export async function switchOver(context: SwitchContext): Promise<SwitchResult> {
   const { plan, mode, view, saga, clock } = context
   if (mode === 'planned') {
@@ -80,11 +83,11 @@ export async function switchOver(context: SwitchContext): Promise<SwitchResult> 
   view.phase('drain')
   const streamed = await awaitStreamed(context, fence)
   await pastNoReturn(context)
-  // No cancel either from here on: it would leave a fenced side and nobody promoted.
+  // A cancellation from here on would leave the old primary fenced and no site promoted.
   return CancellationScope.nonCancellable(() => goOver(context, fence, streamed))
 }
 
-/** Makes the time without service shorter; where it fails, the switch takes longer and loses nothing. */
+/** Shortens the downtime of a planned switchover. A failure is ignored, because it only makes the switchover slower. */
 async function prepareStop({ plan: { group, from: site, fromHost }, view }: SwitchContext): Promise<void> {
   const step = 'prepareStop'
   view.step(step, 'running', site)
@@ -142,7 +145,7 @@ async function promoteNew({ plan, run }: SwitchContext, fence: FenceSummary, str
       ]),
     say: (r) => `timeline ${r.timeline}`,
   })
-  // It cannot be skipped.
+  // The step cannot be skipped, so it always has a result.
   return promoted as PromoteSummary
 }
 
@@ -167,7 +170,10 @@ async function awaitGoodWrite({ plan, run }: SwitchContext): Promise<GoodWrite> 
   return good ?? { at: '', site: to, checks: [] }
 }
 
-/** Recorded before anything that cannot be undone is sent: a lost reply must not let anybody un-fence the old side. */
+/**
+ * Passes the point of no return before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
+ * primary after a promotion.
+ */
 async function pastNoReturn({ steering, saga }: SwitchContext): Promise<void> {
   await steering.gate()
   steering.passNoReturn()

@@ -1,4 +1,4 @@
-/** Points in an archive, which gives them back hours after it was asked: the run waits, and holds no lock meanwhile. */
+/** Waits for recovery points to be retrieved from an archive storage class. This takes hours, so no lock is held during the wait. */
 import { isCancellation, proxyActivities, sleep } from '@temporalio/workflow'
 import type { ProofActivities } from '../../activities/proof.ts'
 import type { Thaw } from '../../activities/thaw.ts'
@@ -8,6 +8,7 @@ import type { View } from './view.ts'
 
 const { thawPoint } = proxyActivities<ProofActivities>(data)
 
+/** A recovery point in an archive storage class. */
 export interface ArchivedPoint {
   source: string
   id: string
@@ -16,7 +17,7 @@ export interface ArchivedPoint {
   archived: string
 }
 
-/** Ends what holds the locks, so that it can be begun anew when the point can be read. */
+/** Unwinds the code that holds the locks, so that `withRetrieval` can wait and then run it again. */
 class NotReadable extends Error {
   readonly point: ArchivedPoint
   constructor(point: ArchivedPoint) {
@@ -25,10 +26,14 @@ class NotReadable extends Error {
   }
 }
 
-/** No archive takes longer: 48 hours are what the slowest tier of the coldest class is promised in. */
+/** Twice the 48 hours that the slowest retrieval tier of the coldest storage class may take. */
 const LONGEST_MS = 96 * 3600 * 1000
 
-/** Throws POINT_ARCHIVED where nobody asked for a thaw; whenReadable sees to what else it throws. */
+/**
+ * Checks that a recovery point is readable. If it is not and `canRetrieve` is true, throws an internal error that `withRetrieval` handles.
+ *
+ * @throws POINT_ARCHIVED if it is not readable and `canRetrieve` is false.
+ */
 export async function requireReadable(point: ArchivedPoint, asked: boolean): Promise<void> {
   const { source, id, repository, archived } = point
   const place = { source, id, ...(repository !== undefined && { repository }) }
@@ -42,7 +47,10 @@ export async function requireReadable(point: ArchivedPoint, asked: boolean): Pro
   })
 }
 
-/** Runs the body; where it meets a point that cannot be read yet, asks for it, waits, and runs the body anew with that point. */
+/**
+ * Runs `body`. If `requireReadable` finds an archived recovery point, retrieves it and runs `body` again with that recovery point as
+ * `pinned`.
+ */
 export async function whenReadable<T>(view: View, body: (pinned?: ArchivedPoint) => Promise<T>): Promise<T> {
   for (let pinned: ArchivedPoint | undefined; ; ) {
     try {
@@ -55,7 +63,11 @@ export async function whenReadable<T>(view: View, body: (pinned?: ArchivedPoint)
   }
 }
 
-/** Asks for all of them at once, and waits until each can be read. What was asked for before is not asked again. */
+/**
+ * Requests the retrieval of all recovery points and waits until they are readable. Existing requests are not repeated.
+ *
+ * @throws STORE_UNREACHABLE after 96 hours.
+ */
 export async function awaitReadable(view: View, points: readonly ArchivedPoint[]): Promise<void> {
   const { phase } = view.state
   const until = Date.now() + LONGEST_MS
@@ -86,7 +98,10 @@ function told({ point: { archived }, last }: { point: ArchivedPoint; last: Thaw 
   return { every: lookSeconds, state: `${objects - left} of ${objects} objects are retrieved from ${archived} (${tier})` }
 }
 
-/** Asked at the same time, the others are not there much sooner than the first: each look is a few events in the history. */
+/**
+ * Removes readable recovery points from the front of the queue. Stops at the first unreadable one, because all were requested together and
+ * each poll adds history events.
+ */
 async function passReadable(waiting: { point: ArchivedPoint; last: Thaw | undefined }[]): Promise<void> {
   for (let [first] = waiting; first; [first] = waiting) {
     const now = await look(first.point)
@@ -96,7 +111,10 @@ async function passReadable(waiting: { point: ArchivedPoint; last: Thaw | undefi
   }
 }
 
-/** A store that is away for a while must not end a wait of hours. That a point is gone meanwhile, whoever goes on will see. */
+/**
+ * Requests and polls one retrieval. Returns undefined if the store is unreachable, so that an outage does not end a long wait. A deleted
+ * recovery point counts as done; the next step reports it.
+ */
 async function look({ archived: _, ...place }: ArchivedPoint): Promise<Thaw | undefined> {
   try {
     return await thawPoint.executeWithOptions({ summary: `thaw ${place.id}` }, [{ ...place, ask: true }])

@@ -20,7 +20,7 @@ export interface PlanShown {
 }
 export type Decision = 'retry' | 'skip'
 
-/** What operators have said so far, and what the run waits for. */
+/** The actions that operators have taken so far, and the decision that the run waits for. */
 export interface Said {
   readonly view: View
   rejected?: string
@@ -36,6 +36,10 @@ interface By {
   reason: string
 }
 
+/**
+ * Registers the update handlers. Validators check only the shape of the input. The handlers refuse self-approval and outdated approvals, so
+ * that the refusal appears in the workflow history.
+ */
 export function registerUpdates(said: Said): void {
   const { state } = said.view
   const { refuse, accept } = answers(said.view)
@@ -72,7 +76,7 @@ export function registerUpdates(said: Said): void {
   registerStepUpdates(said)
 }
 
-/** About the step that is parked, and no other. */
+/** Registers the updates that apply only to the step that currently waits for an operator. */
 function registerStepUpdates(said: Said): void {
   const { refuse, accept } = answers(said.view)
   const decide = (action: 'retryStep' | 'skipStep', decision: Decision) => (by: messages.StepAction) => {

@@ -1,24 +1,26 @@
-/** What a run shows of itself while it runs: the query, the UI's details pane and the search attributes, from one state. */
+/** Publishes the progress of a run through its query, the details pane of the Temporal UI, and search attributes. */
 import { setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
 import { type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/messages.ts'
 import { type Outcome, SEARCH_ATTRIBUTES as S } from '../../src/contract/search-attributes.ts'
 import { outcomeOfFailure } from './failure.ts'
 
 const MARK: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
-/** The pane is about six lines high. */
+/** The details pane is about six lines high. */
 const PANE_LINES = 6
 
+/** Reports the phase, steps and outcome of a run. */
 export interface View {
   readonly state: RunView
   phase(name: string): void
   step(name: string, status: StepStatus, detail?: string): void
-  /** Shows the run that has what this one needs, until it is told that there is none. */
+  /** Shows the run that holds a lock that this run waits for. Pass undefined to clear it. */
   waitFor(holder: string | undefined): void
-  /** Shows a change that was made to the state by hand. */
+  /** Publishes a direct change to `state`. */
   refresh(): void
   outcome(outcome: Outcome): void
 }
 
+/** Creates the progress reporter of a run, registers its query handler, and sets `labels` as search attributes. */
 export function createView(labels: { source?: string; group?: string; kind?: string }): View {
   const state: RunView = { phase: 'starting', steps: [], paused: false, log: [], noReturn: false }
   const started = new Map<string, number>()
@@ -62,7 +64,7 @@ export function createView(labels: { source?: string; group?: string; kind?: str
   }
 }
 
-/** Runs the body; a run that fails or is cancelled in it says so in its search attributes. */
+/** Runs `body`, and sets the outcome search attribute if it fails or is cancelled. For runs that do not use `withAuditRecord`. */
 export async function reporting<T>(view: View, body: () => Promise<T>): Promise<T> {
   try {
     return await body()

@@ -7,7 +7,11 @@ import type { View } from './view.ts'
 
 const { windowOf } = proxyActivities<BackupActivities>(control)
 
-/** Runs the body, at once where a person asked for it. Throws WINDOW_CLOSED where it had to be stopped. */
+/**
+ * Runs `body` within the source's backup window if a schedule started the run, and immediately otherwise.
+ *
+ * @throws WINDOW_CLOSED if `body` was cancelled because the window closed.
+ */
 export async function inWindow<T>(source: string, view: View, body: () => Promise<T>): Promise<T> {
   const bySchedule = workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
   const closesAt = bySchedule ? await opened(source, view) : undefined
@@ -27,7 +31,7 @@ export async function inWindow<T>(source: string, view: View, body: () => Promis
   }
 }
 
-/** Resolves in an open window, with the moment at which everything has to be done. */
+/** Waits until a backup window is open. Returns the deadline in epoch milliseconds, if there is one. */
 async function opened(source: string, view: View): Promise<number | undefined> {
   for (;;) {
     const { opensAt, closesAt } = await windowOf({ source, at: new Date(Date.now()).toISOString() })

@@ -12,6 +12,7 @@ interface AdoptOptions {
   detach: boolean
 }
 
+/** Registers `import`, which turns backups taken before Holdfast into recovery points. */
 export function addAdoptCommand(program: Command, action: Action): void {
   program
     .command('import <source> [from...]')

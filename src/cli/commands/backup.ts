@@ -1,4 +1,4 @@
-/** backup, verify, prune: by hand what schedules do. */
+/** Implements the commands that run scheduled work on demand: `backup`, `verify`, `prune` and `copy`. */
 import type { Command } from 'commander'
 import { omissionLines } from '../../core/omissions.ts'
 import type { BackupResult, VerificationResult } from '../../contract/results.ts'
@@ -32,6 +32,7 @@ interface VerifyOptions {
 
 const DEPTHS = PROOF_DEPTHS.join(', ')
 
+/** Registers `backup`, `verify` and `prune`. */
 export function addBackupCommands(program: Command, action: Action): void {
   program
     .command('backup <source>')

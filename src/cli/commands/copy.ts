@@ -7,6 +7,7 @@ import type { Action } from '../program.ts'
 import { prunedLines } from '../retention-report.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
+/** Registers `copy`, which replicates missing recovery points to the other repositories of a source. */
 export function addCopyCommand(program: Command, action: Action): void {
   program
     .command('copy <source>')

@@ -1,4 +1,4 @@
-/** diff: what a restore would change, by a look that changes nothing and needs no Temporal. */
+/** Implements `diff`, which previews a restore in place or compares two recovery points. It is read-only and does not need Temporal. */
 import { hostname } from 'node:os'
 import { type Command, Option } from 'commander'
 import type { Catalog } from '../../catalog/catalog.ts'
@@ -19,6 +19,7 @@ type DiffOptions = {
   repository?: string
 }
 
+/** Registers `diff`. */
 export function addDiffCommand(program: Command, action: Action): void {
   program
     .command('diff <source> [point] [other]')
@@ -39,7 +40,7 @@ export function addDiffCommand(program: Command, action: Action): void {
 
 interface Wanted {
   source: string
-  /** An id, or latest. */
+  /** A recovery point ID, or `latest`. */
   wanted: string
   repository: string | undefined
 }
@@ -66,7 +67,7 @@ async function differenceFor(context: CommandContext, { source, wanted, reposito
     try {
       const { signal } = stopping
       const looked = await fromPlaces(services, config, { source, repository }, async (place) => {
-        // The same point, where the first repository said which one is the newest.
+        // Resolve `latest` only once, so that a fallback to a replica uses the same recovery point.
         chosen ??= await choose(place.catalog, source, wanted)
         const { manifest } = await place.catalog.readManifest(source, chosen.id)
         const artifacts = createSource({

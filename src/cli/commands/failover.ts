@@ -1,4 +1,4 @@
-/** failover, failback, readiness: failover groups. */
+/** Implements the commands for failover groups: `failover`, `failback`, `rebuild-standby` and `readiness`. */
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
 import { failbackLines, failoverLines, standbyLines } from '../../runs/outcome-failover.ts'
@@ -17,6 +17,7 @@ interface FailoverOptions extends FailbackOptions {
   acceptLoss: boolean
 }
 
+/** Registers the commands for failover groups. */
 export function addFailoverCommands(program: Command, action: Action): void {
   const act = (name: string, description: string) =>
     program

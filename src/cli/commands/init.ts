@@ -1,4 +1,4 @@
-/** init: looks at a PostgreSQL server and writes a configuration that backs up its databases. */
+/** Implements the commands that initialize an installation: `init`, `repository init` and `repository attach`. */
 import type { Command } from 'commander'
 import { messageOf } from '../../core/errors.ts'
 import { programsFor } from '../../drivers/postgres-common/programs.ts'
@@ -16,6 +16,7 @@ interface Options {
   connection?: string | boolean
 }
 
+/** Registers `init`, which inspects a PostgreSQL server and writes a configuration that backs up its databases. */
 export function addInit(program: Command, action: Action): void {
   program
     .command('init')
@@ -62,7 +63,10 @@ async function serverLines(
   ]
 }
 
-/** Backups need pg_dump of the server's version, and verification a server to restore to. */
+/**
+ * Returns a warning if the PostgreSQL programs for this version are missing. Backups need `pg_dump`, and verification needs the server
+ * programs.
+ */
 async function missingPrograms(version: string): Promise<string[]> {
   try {
     await programsFor({ version, newer: true, server: true })

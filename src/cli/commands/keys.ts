@@ -1,4 +1,4 @@
-/** rotate-keys and check-keys: for whom what is stored can be read; new-signing-key: by whom it is written. */
+/** Implements the commands for encryption and signing keys: `rotate-keys`, `check-keys` and `new-signing-key`. */
 import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { generateSigningKey } from '../../catalog/signing.ts'
@@ -12,6 +12,7 @@ import { DETACH, RETRIEVE } from '../context.ts'
 import type { Action } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
+/** Registers the commands for encryption and signing keys. */
 export function addKeyCommands(program: Command, action: Action): void {
   program
     .command('rotate-keys [source]')
@@ -36,7 +37,10 @@ export function addKeyCommands(program: Command, action: Action): void {
     )
 }
 
-/** It stands in YAML, in every record that the key signs, and before the "=" of --public-key; ids that are in use may be any. */
+/**
+ * Valid IDs for new keys. An ID must be safe in YAML, in signed records and before the `=` of `--public-key`. Existing IDs are not
+ * restricted.
+ */
 const KEY_ID = /^[A-Za-z][A-Za-z0-9._-]{0,62}$/
 
 async function newSigningKey(context: CommandContext, path: string, { id }: { id: string }): Promise<void> {

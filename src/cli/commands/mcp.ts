@@ -4,6 +4,7 @@ import { EXIT } from '../../core/errors.ts'
 import { byOption, withServices } from '../context.ts'
 import type { Action } from '../program.ts'
 
+/** Registers `mcp`, which serves a local AI agent on stdin and stdout. */
 export function addMcpCommand(program: Command, action: Action): void {
   program
     .command('mcp')

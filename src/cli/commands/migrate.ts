@@ -1,4 +1,4 @@
-/** migrate: a configured change of schema, with a recovery point before it and the way back behind it. */
+/** Implements `migrate`, which runs a configured schema migration after a backup, and restores that backup if the migration fails. */
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { MigrationResult } from '../../contract/results.ts'
@@ -15,6 +15,7 @@ interface MigrateOptions {
   by: string
   detach: boolean
 }
+/** Registers `migrate`. */
 export function addMigrateCommand(program: Command, action: Action): void {
   program
     .command('migrate <source>')

@@ -1,10 +1,11 @@
-/** notify: sends a test message, so that a channel is known to work before it is needed. */
+/** Implements `notify --test`, which sends a test message through each notification channel. */
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { Message } from '../../contract/notify.ts'
 import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Action } from '../program.ts'
 
+/** Registers `notify`. */
 export function addNotifyCommand(program: Command, action: Action): void {
   program
     .command('notify')
@@ -21,7 +22,7 @@ export function addNotifyCommand(program: Command, action: Action): void {
             const { type, audience } = channels[channel] ?? {}
             const message = testMessage(channel, audience === 'customers')
             const problem = await send(config, message)
-              // Nobody should have to close what a test opened.
+              // Resolve the PagerDuty incident immediately, so that the test leaves no open incident.
               .then((lacking) => (type === 'pagerduty' ? send(config, { ...message, event: 'ended' }) : lacking))
               .catch(messageOf)
             return { channel, ok: problem === undefined, ...(problem !== undefined && { problem }) }

@@ -1,4 +1,4 @@
-/** list, show, delete, hold: recovery points as the repository has them. */
+/** Implements the commands that manage recovery points: `list`, `show`, `stats`, `delete`, `hold`, `accept-shrink` and `import`. */
 import type { Command } from 'commander'
 import { omissionLines } from '../../core/omissions.ts'
 import type { Survey } from '../../catalog/survey.ts'
@@ -23,6 +23,7 @@ interface Filter {
   signedBy?: string
 }
 
+/** Registers `list`, `show`, `delete`, `hold` and `accept-shrink`. */
 export function addPointCommands(program: Command, action: Action): void {
   program
     .command('list [source]')
@@ -128,7 +129,11 @@ function addAcceptShrinkCommand(program: Command, action: Action): void {
     )
 }
 
-/** The points of a source, or of all, with what could not be trusted. A source that nobody knows is NOT_FOUND. */
+/**
+ * Lists the recovery points of one source or of all sources, together with untrusted records.
+ *
+ * @throws NOT_FOUND if the source is neither configured nor present in a repository.
+ */
 export async function surveyAll(context: CommandContext, source?: string): Promise<Places> {
   return withServices(context, async (services, config) => {
     const found = await surveyPlaces(services, config, source)
@@ -143,12 +148,12 @@ export async function surveyAll(context: CommandContext, source?: string): Promi
   })
 }
 
-/** Altered or planted records: somebody has to look. */
+/** Formats records that may be tampered with or forged, and that an operator must investigate. */
 export function problemLines(problems: Survey['problems']): string[] {
   return problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)
 }
 
-/** Else a key that was mistyped would look like one that nothing needs any more. */
+/** Rejects an unknown key ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
 async function requireKey(context: CommandContext, id: string): Promise<void> {
   const { publicKeys } = (await loadConfig(context.options.config)).signing
   if (Object.hasOwn(publicKeys, id)) return

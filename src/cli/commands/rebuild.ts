@@ -11,6 +11,7 @@ interface RebuildOptions {
   detach: boolean
 }
 
+/** Registers `rebuild`, which asks an application to rebuild a projection from its events. */
 export function addRebuildCommand(program: Command, action: Action): void {
   program
     .command('rebuild <projection>')
@@ -28,6 +29,7 @@ export function addRebuildCommand(program: Command, action: Action): void {
     )
 }
 
+/** Parses `name=value`. The value is read as JSON if possible, and as a string otherwise. */
 function parameterOf(text: string): [string, unknown] {
   const at = text.indexOf('=')
   if (at < 1)

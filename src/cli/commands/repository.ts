@@ -9,6 +9,7 @@ import { findRepositoryId, initRepository } from '../../storage/init-repository.
 import type { CommandContext } from '../context.ts'
 import type { Action } from '../program.ts'
 
+/** Registers `repository init` and `repository attach`, which write a repository ID into the configuration. */
 export function addRepositoryCommands(program: Command, action: Action): void {
   const repository = program.command('repository').description('create a repository, or use an existing one')
   repository

@@ -1,4 +1,4 @@
-/** restore and pitr: bringing data back, to a new instance or in place. */
+/** Implements the commands that recover data: `restore`, `pitr`, `copy-back`, `discard` and `rebuild`. */
 import { type Command, Option } from 'commander'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { onHost, recoveredLines, restoreLines } from '../../runs/outcome.ts'
@@ -40,10 +40,11 @@ interface PitrOptions {
   table?: string[]
 }
 
+/** Registers `restore`, `pitr`, `copy-back` and `discard`. */
 export function addRestoreCommands(program: Command, action: Action): void {
   program
     .command('restore [source] [point]')
-    // Optional to its parser only: without it, --offline shows a whole example instead of the name of an argument.
+    // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
     .usage('[options] <source> [point]')
     .description('restore a recovery point (the newest) to a new instance, or in place')
     .option('--in-place', 'replace the live database; the old one is backed up first', false)
@@ -110,7 +111,10 @@ export function addRestoreCommands(program: Command, action: Action): void {
     )
 }
 
-/** What means nothing without another option: ignored, it would let somebody believe that it was heeded. */
+/**
+ * Flags that only apply together with another flag, keyed by that flag. They are rejected otherwise, because ignoring them would mislead
+ * the user.
+ */
 const NEEDS = {
   inPlace: { '--confirm': 'confirm' },
   time: { '--timeline': 'timeline' },

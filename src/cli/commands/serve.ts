@@ -1,4 +1,4 @@
-/** serve: the page that says whether everything can be recovered, and the API. */
+/** Implements `serve` and `mcp`, which start the servers, and `token`, which manages access to them. */
 import type { Command } from 'commander'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { PAGE_PORT } from '../../web/port.ts'
@@ -14,6 +14,7 @@ interface Options {
   tlsKey?: string
 }
 
+/** Registers `serve`, which serves the web UI, the API and the metrics. */
 export function addServeCommand(program: Command, action: Action): void {
   program
     .command('serve')
@@ -29,7 +30,7 @@ export function addServeCommand(program: Command, action: Action): void {
           throw new HoldfastError('INPUT_INVALID', '--tls-cert and --tls-key must be used together', {
             next: 'give both, or leave both out',
           })
-        // Fastify and the pages are loaded for this command only.
+        // Imported lazily, so that other commands do not load Fastify.
         const { servePage } = await import('../../web/serve.ts')
         await withServices(context, (services, config) =>
           servePage(

@@ -1,4 +1,4 @@
-/** backup-set and sets: sources that are taken together. */
+/** Implements the commands for sets of sources that are backed up together: `backup-set`, `recover-site` and `sets`. */
 import type { Command } from 'commander'
 import { named } from '../../config/named.ts'
 import type { BackupSetResult } from '../../contract/results.ts'
@@ -8,6 +8,7 @@ import { columns } from '../output.ts'
 import type { Action } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
+/** Registers the commands for recovery sets. */
 export function addSetCommands(program: Command, action: Action): void {
   program
     .command('backup-set <set>')
@@ -65,7 +66,7 @@ async function list(context: CommandContext, set: string | undefined): Promise<v
     if (set !== undefined) named('set', config.sets, set)
     const repositories = Object.keys(config.repositories)
     const found = await Promise.all(repositories.map(async (name) => (await services.catalog(name)).listSets(set)))
-    // Each stands in every repository that has a point of it.
+    // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.
     const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) => (a.id < b.id ? 1 : -1))
     context.output.result(records, setLines(records))
   })

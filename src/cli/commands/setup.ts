@@ -1,4 +1,4 @@
-/** doctor, apply, worker, dev: from a configuration to a running worker. */
+/** Implements the commands that lead from a configuration to a running worker: `doctor`, `apply`, `worker` and `dev`. */
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
 import { comingClockChanges } from '../../temporal/clock-change-spec.ts'
@@ -14,6 +14,7 @@ import { addInit } from './init.ts'
 import { addRepositoryCommands } from './repository.ts'
 import { READ_ONLY } from './serve.ts'
 
+/** Registers `init`, `repository`, `doctor`, `apply`, `worker` and `dev`. */
 export function addSetupCommands(program: Command, action: Action): void {
   addInit(program, action)
   addRepositoryCommands(program, action)

@@ -7,6 +7,7 @@ import { statsOf } from '../../state/source-stats.ts'
 import { statsLines } from '../status-lines.ts'
 import { problemLines, surveyAll } from './points.ts'
 
+/** Registers `stats`, which prints statistics and alerts for the recovery points of a source. */
 export function addStatsCommand(program: Command, action: Action): void {
   program
     .command('stats <source>')

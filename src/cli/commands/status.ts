@@ -1,4 +1,4 @@
-/** status: the health verdict, what can be restored now, and the current runs. */
+/** Implements `status`, which shows the health verdict, the recoverable data and the current runs, or the details of one run. */
 import type { Client } from '@temporalio/client'
 import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
@@ -20,6 +20,7 @@ interface Options {
 /** `slotWaits` has a text like `waiting for a free slot behind backup/orders` for each waiting run, by workflow ID. */
 type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
 
+/** Registers `status`. */
 export function addStatusCommands(program: Command, action: Action): void {
   program
     .command('status')

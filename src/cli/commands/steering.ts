@@ -1,4 +1,4 @@
-/** What is done with a run under way: followed, cancelled, or steered by its updates. */
+/** Implements the commands that act on a running workflow: `follow`, `cancel`, and one command per update, such as `approve`. */
 import type { Command } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
@@ -15,6 +15,7 @@ interface Options {
 }
 type Input = (options: Options, step: string | undefined, view: () => Promise<RunView>) => Promise<object>
 
+/** Registers `follow`, `cancel` and the update commands. */
 export function addSteeringCommands(program: Command, action: Action): void {
   program
     .command('follow <run>')
@@ -42,10 +43,10 @@ export function addSteeringCommands(program: Command, action: Action): void {
   addUpdates(program, action)
 }
 
-/** What runs of different types have in common when they end. */
+/** Result fields that several workflow types share. */
 interface AnyEnd {
   id?: string
-  /** Of a proof. */
+  /** Set by verifications only. */
   ok?: boolean
   warnings?: string[]
   failures?: string[]

@@ -29,7 +29,10 @@ export function addCopyBackCommand(program: Command, action: Action): void {
     )
 }
 
-/** Restores to a new instance and shows what would change. With `into` it goes on: a new table changes nothing that is live. */
+/**
+ * Restores tables to a new instance and shows what a copy-back would change. With `into`, it also copies the rows to that new table, which
+ * leaves existing data untouched, and discards the instance.
+ */
 export async function restoreTables(
   context: CommandContext,
   source: string,

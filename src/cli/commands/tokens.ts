@@ -11,6 +11,7 @@ import type { Action } from '../program.ts'
 
 const fileOf = async ({ options }: CommandContext): Promise<string> => (await loadConfig(options.config)).access.tokensFile
 
+/** Registers `token create`, `token list` and `token revoke`. */
 export function addTokenCommands(program: Command, action: Action): void {
   const token = program.command('token').description('manage who may use the page and the API')
   token
@@ -53,7 +54,7 @@ export function addTokenCommands(program: Command, action: Action): void {
     )
 }
 
-/** It is shown in logs, records and messages: one line, and short. */
+/** The name appears in logs, records and notifications, so it must be one short line. */
 function nameOf(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
   throw new HoldfastError('INPUT_INVALID', `"${name}" cannot be the name of a token`, {

@@ -10,6 +10,7 @@ import type { Action } from '../build.ts'
 import { bytes } from '../../core/readable.ts'
 import { withArchive } from '../with-archive.ts'
 
+/** Registers `wal-prune`, which deletes segments older than a given one from an archive that belongs to no source. */
 export function addWalPrune(program: Command, action: Action): void {
   program
     .command('wal-prune <archive> <oldest>')
@@ -37,7 +38,9 @@ export function addWalPrune(program: Command, action: Action): void {
     )
 }
 
-/** Its points know what they need of it, and a person who names a segment may not. */
+/**
+ * Refuses to prune the archive of a source. Retention prunes it instead, because retention knows which segments the recovery points need.
+ */
 function requireNoOwner(config: Config, archive: string): void {
   const [owner] = ownersOf(config, archive)
   if (owner === undefined) return

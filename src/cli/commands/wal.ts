@@ -1,4 +1,7 @@
-/** wal-push, wal-fetch, wal-list, wal-prune: the log of an engine that ships it by commands of its own. They need no Temporal. */
+/**
+ * Implements `wal-push`, `wal-fetch`, `wal-list` and `wal-prune`. They do not need Temporal. A database calls them once per WAL segment, so
+ * keep the imports light.
+ */
 import { type Command, InvalidArgumentError } from 'commander'
 import { namesIn } from '../../config/logs.ts'
 import { openSigner } from '../../config/signer.ts'
@@ -14,9 +17,10 @@ import { contentsLines } from '../wal-contents.ts'
 import { archiveOf, withArchive } from '../with-archive.ts'
 import { addWalPrune } from './wal-prune.ts'
 
-/** What PostgreSQL takes as "there is no such file". */
+/** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const NOT_ARCHIVED = 1
 
+/** The WAL commands under their help heading. */
 export const WAL_FAMILY: Readonly<Record<string, Family>> = { 'A log that an engine ships:': addWalCommands }
 
 function addWalCommands(program: Command, action: Action): void {
@@ -80,7 +84,7 @@ function addWalCommands(program: Command, action: Action): void {
   addWalPrune(program, action)
 }
 
-/** Seconds; refused before anything is opened. */
+/** Parses a duration to seconds. Runs during argument parsing, so an invalid value fails before the repository is opened. */
 function within(text: string): number {
   try {
     return seconds(text)

@@ -1,7 +1,4 @@
-/**
- * What has to come from outside after a total loss: with these things, the repositories and Holdfast itself everything else
- * can be brought back. From the configuration alone; what is missing here is said.
- */
+/** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
 import { isThere } from '../../config/paths.ts'
 import type { Config } from '../../config/schema.ts'
 import { shortRecipient } from '../../core/age-recipients.ts'
@@ -15,18 +12,19 @@ import { toolsOf } from './tools.ts'
 export interface Outside {
   what: 'configuration' | 'key' | 'secret' | 'file' | 'repository' | 'program' | 'host' | 'service'
   name: string
-  /** Where the configuration asks for it. */
+  /** The configuration key or the purpose that requires it. */
   where: string
-  /** Undefined where this machine cannot tell. */
+  /** Whether it is present on this machine. Undefined if that cannot be checked. */
   here?: boolean
 }
 
-/** Keys of files that a worker reads; the value is a whole path. */
+/** Matches configuration keys whose value is the path of a file that a worker reads. */
 const FILES = /(File|Config)$/
-/** The identity is asked for with its recipients; tokens are made anew. */
+/** The identity is listed separately with its recipients, and tokens can be recreated. */
 const NOT_ASKED = ['encryption.identityFile', 'access.tokensFile']
 const REFERENCE = /\$\{(env|file):([^}]+)\}/g
 
+/** Derives the prerequisites of a recovery from the configuration, and checks which of them exist on this machine. */
 export async function outside(config: Config, configFile: string): Promise<Outside[]> {
   const found: Outside[] = [{ what: 'configuration', name: configFile, where: 'holdfast.yaml', here: true }]
   const { identityFile, breakGlass, recipients } = config.encryption
@@ -67,7 +65,7 @@ export async function outside(config: Config, configFile: string): Promise<Outsi
   return found
 }
 
-/** Each once, with what it is needed for. */
+/** Maps each required program to its purpose. */
 function programsOf(config: Config, postgres: string): Map<string, string> {
   const own = ownPrograms(config).map(({ program, where }) => [program, where] as const)
   return new Map([...own, ...toolsOf(config, postgres).map(({ program, why }) => [program, why] as const)])
@@ -79,6 +77,7 @@ async function walk(value: unknown, path: string, visit: (path: string, value: s
   for (const [key, inner] of Object.entries(value)) if (!isOwnText(key)) await walk(inner, path ? `${path}.${key}` : key, visit)
 }
 
+/** Formats one line per prerequisite, and marks the missing ones. */
 export function outsideLines(found: readonly Outside[]): string[] {
   const width = Math.max(...found.map(({ what }) => what.length))
   return found.map(({ what, name, where, here }) => `${here === false ? 'MISSING ' : '        '}${what.padEnd(width)}  ${name}  (${where})`)

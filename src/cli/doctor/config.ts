@@ -1,4 +1,4 @@
-/** The keys that the configuration names, and the secrets that it refers to. */
+/** Checks the signing keys, encryption keys and secret references of the configuration. */
 import { stat } from 'node:fs/promises'
 import { publicKeyOfPem } from '../../catalog/signing.ts'
 import { readKeyFile } from '../../config/key-files.ts'
@@ -69,12 +69,12 @@ async function examineMode(file: string, object: string, findings: Findings): Pr
   )
 }
 
-/** Fields whose value is a secret where it stands in the configuration itself. */
+/** Fields in which a literal value is a plaintext secret. */
 const SECRET_FIELDS = [
   ...['secret', 'secretAccessKey', 'password', 'replicationPassword', 'apiKey'],
   ...['token', 'restoredToken', 'unsealKeys', 'nkeySeed', 'credentials', 'routingKey'],
 ]
-/** Fields with a password inside, where there is one. */
+/** Fields whose value may embed a password. */
 const ADDRESS_FIELDS = ['connection', 'url']
 
 export async function examineSecrets(config: Config, findings: Findings): Promise<void> {
@@ -92,7 +92,7 @@ export async function examineSecrets(config: Config, findings: Findings): Promis
   }
 }
 
-/** The reference by name; it is looked up, and its value forgotten. */
+/** Checks that the secret references in a value resolve, and returns the references without their values. */
 async function described(reference: string): Promise<string> {
   await resolveSecret(reference)
   return [...reference.matchAll(/\$\{[^}]*\}/g)].map(([found]) => found).join(', ')
@@ -108,7 +108,7 @@ function hasPassword(address: string): boolean {
 }
 
 function* stringsOf(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
-  // Of an entry of a list the name of the list.
+  // For a list element, `field` is the name of the list.
   if (typeof value === 'string') yield { path: path.join('.'), field: path.findLast((key) => !/^\d+$/.test(key)) ?? '', value }
   else if (typeof value === 'object' && value !== null) {
     for (const [key, inner] of Object.entries(value)) if (!isOwnText(key)) yield* stringsOf(inner, [...path, key])

@@ -8,7 +8,7 @@ import type { Findings } from './finding.ts'
 interface Seen {
   source: string
   words: ConnectionWords
-  /** The same by every address of a server, and on its replicas. */
+  /** The system identifier, which is the same for every address of a server and for its standbys. */
   server: string
   databases: string[]
   covered: string[]
@@ -18,10 +18,13 @@ const DATABASES = `select system_identifier::text as server, current_database():
   array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1) as databases
   from pg_control_system()`
 
+/**
+ * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
+ */
 export async function examineCoverage({ sources, failoverGroups }: Config, findings: Findings): Promise<void> {
   const seen: Seen[] = []
   for (const [name, source] of Object.entries(sources)) {
-    // A server that does not answer has its finding already.
+    // The connection check has already reported an unreachable server.
     const isSilent = findings.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
     if (!isPostgres(source) || isSilent) continue
     // A failover group has no fixed server, and its physical source covers all databases.

@@ -1,26 +1,28 @@
-/** The results of doctor's checks. A check that throws becomes a result too. */
+/** Records and formats the results of the checks of `holdfast doctor`. */
 import { failureOf } from '../../runs/failure.ts'
 
+/** The groups of checks that `doctor --only` can select. */
 export const AREAS = ['config', 'secrets', 'tools', 'repositories', 'temporal', 'sources', 'servers'] as const
 export type Area = (typeof AREAS)[number]
 
 export interface DoctorFinding {
   area: Area
-  /** What it is about: a source, a repository, a program. */
+  /** The subject of the check, such as a source, repository or program. */
   object: string
   name: string
   ok: boolean
   detail: string
-  /** What to do; always there where something needs attention. */
+  /** How to fix the problem. Always present if the check failed. */
   next?: string
 }
 
+/** Collects check results. `well` records a passed check, and `ill` a failed one. */
 export interface Findings {
   well(object: string, name: string, detail: string): void
   ill(object: string, name: string, detail: string, next: string): void
-  /** One or the other. */
+  /** Records a passed or a failed check, depending on `ok`. */
   say(ok: boolean, object: string, name: string, detail: string, next: string): void
-  /** Runs a check; what it throws is a finding with the error's own next step. */
+  /** Runs a check. If it throws, records a failed check with the message and hint of the error. */
   guard(object: string, name: string, check: () => Promise<void>): Promise<void>
   readonly all: DoctorFinding[]
 }
@@ -45,7 +47,7 @@ export function collect(area: Area): Findings {
   }
 }
 
-/** Lines for people: what is well in short, what needs attention with what to do. */
+/** Formats one line per check, the hint for each failed check, and a summary. */
 export function report(findings: readonly DoctorFinding[]): string[] {
   const lines = findings.flatMap(({ area, object, name, ok, detail, next }) => [
     `${ok ? 'ok  ' : 'WARN'} ${area} ${object}: ${name}: ${detail}`,

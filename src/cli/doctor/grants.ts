@@ -1,20 +1,20 @@
 /**
- * What each role must be allowed on the server, as the statements that are missing: ready to be run by a superuser in the
- * session's database. None for a superuser. `rewind` is in src/failover/database/grants.ts.
+ * Finds the privileges that a PostgreSQL role lacks. Results are SQL statements that a superuser can run in the session's database. The
+ * privileges for `pg_rewind` are in src/failover/database/grants.ts.
  */
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { rewindGrants } from '../../failover/database/grants.ts'
 
 interface Role {
-  /** Quoted. */
+  /** The role name as a quoted identifier. */
   name: string
   superuser: boolean
   replication: boolean
-  /** 150004 for 15.4. */
+  /** The server version as a number, such as 150004 for 15.4. */
   version: number
 }
 
-/** To capture: read everything, and for a physical point set marks in the WAL. */
+/** Returns the missing grants for backups: read access to all data and, for physical backups, restore points and WAL switches. */
 export async function backupGrants(client: Client, { physical, barrier }: { physical: boolean; barrier: boolean }): Promise<string[]> {
   const role = await roleOf(client)
   if (role.superuser) return []
@@ -33,7 +33,10 @@ export async function backupGrants(client: Client, { physical, barrier }: { phys
   ]
 }
 
-/** To prove a physical point: the restored copy has the source's roles, and amcheck runs in it as this one. */
+/**
+ * Returns the missing grants for verifying a physical backup. The restored cluster has the roles of the source, and amcheck runs there as
+ * the current role.
+ */
 export async function verifyGrants(client: Client): Promise<string[]> {
   const role = await roleOf(client)
   if (role.superuser) return []
@@ -49,7 +52,7 @@ export async function verifyGrants(client: Client): Promise<string[]> {
   return [...(await readGrants(client, role)), ...(await functionGrants(client, role, ['pg_wal_replay_resume()'])), ...amcheck]
 }
 
-/** To fence, promote and rejoin a pair by `database.user` of its group. */
+/** Returns the grants that `database.user` of a failover group lacks to fence, promote and rejoin a site. */
 export async function fenceGrants(client: Client, { canary }: { canary: boolean }): Promise<string[]> {
   const role = await roleOf(client)
   if (role.superuser) return []
@@ -62,7 +65,9 @@ export async function fenceGrants(client: Client, { canary }: { canary: boolean 
   ]
 }
 
-/** For pg_rewind and streaming by `database.replicationUser`, asked in the session of another role. */
+/**
+ * Returns the grants that `database.replicationUser` lacks for streaming replication and `pg_rewind`. The session belongs to another role.
+ */
 export async function replicationGrants(client: Client, replicationUser: string): Promise<string[]> {
   const name = client.escapeIdentifier(replicationUser)
   const { rows } = await client.query<{ ready: boolean }>(
@@ -91,7 +96,7 @@ async function functionGrants(client: Client, role: Role, names: string[], schem
   return rows.map(({ name }) => grantExecute(name, role))
 }
 
-/** Where the server is new enough to have that role; before, only a superuser may. */
+/** Returns a grant of a predefined role if it is missing. Servers older than `since` lack that role and require a superuser instead. */
 async function memberGrants(client: Client, role: Role, of: string, since: number): Promise<string[]> {
   if (role.version < since) return []
   const { rows } = await client.query<{ member: boolean }>(`select pg_has_role($1::name, 'usage') as member`, [of])
@@ -120,7 +125,7 @@ async function readGrants(client: Client, role: Role): Promise<string[]> {
   ]
 }
 
-/** A SHARE lock, which stops writers for a moment, needs a right to write. */
+/** The SHARE lock that briefly blocks writers requires a write privilege on each table. */
 async function lockGrants(client: Client, role: Role): Promise<string[]> {
   const { rows } = await client.query<{ schema: string }>(
     `select distinct quote_ident(n.nspname) as schema ${OWN_RELATIONS} and c.relkind in ('r', 'p') and c.relpersistence = 'p'
@@ -130,7 +135,7 @@ async function lockGrants(client: Client, role: Role): Promise<string[]> {
 }
 
 async function canaryGrants(client: Client, role: Role): Promise<string[]> {
-  // By the catalogue: to_regclass is an error to a role that may not use the schema.
+  // Query the catalog directly, because `to_regclass` raises an error if the role may not use the schema.
   const { rows } = await client.query<{ database: string; there: boolean; may: boolean }>(
     `select quote_ident(current_database()) as database, c.oid is not null as there,
        case when c.oid is null then has_database_privilege(current_database(), 'create')

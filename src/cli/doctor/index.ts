@@ -1,4 +1,4 @@
-/** Everything the configuration names, looked at from this machine. Changes nothing but probe objects that it removes. */
+/** Runs the checks of `holdfast doctor` from this machine. They write nothing except temporary probe objects. */
 import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { HoldfastError } from '../../core/errors.ts'
@@ -25,7 +25,12 @@ const EXAMINE: Record<Area, Examine> = {
   servers: examineServers,
 }
 
-/** Throws CONFIG_INVALID; everything else that is wrong is a finding. */
+/**
+ * Runs the checks of the selected areas concurrently. Problems are returned as failed checks.
+ *
+ * @throws INPUT_INVALID if an area is unknown.
+ * @throws CONFIG_INVALID if the configuration cannot be loaded.
+ */
 export async function examine({ options, wiring }: CommandContext, only: readonly string[] = AREAS): Promise<DoctorFinding[]> {
   const unknown = only.find((area) => !AREAS.includes(area as Area))
   if (unknown)

@@ -3,7 +3,7 @@ import type { Config } from '../../config/schema.ts'
 
 interface OwnProgram {
   program: string
-  /** Where the configuration names it. */
+  /** The configuration key that names the program. */
   where: string
 }
 
@@ -12,7 +12,10 @@ const COMMANDS = new Set([
   ...['capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy', 'openCheck'],
 ])
 
-/** The first word of each command. Where that is filled in later, or is a question of an assertion, nothing can be said. */
+/**
+ * Returns the program of each user-defined command in the configuration. Skips programs that contain a placeholder, and entries under
+ * `checks`.
+ */
 export function ownPrograms(config: Config): OwnProgram[] {
   return named(config, []).filter(({ program }) => !program.includes('{'))
 }

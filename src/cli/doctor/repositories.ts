@@ -1,4 +1,4 @@
-/** Each repository: whether it can be reached, is encrypted on the way, and keeps the promises that Holdfast relies on. */
+/** Checks that each repository is reachable, uses TLS, and provides the storage guarantees that Holdfast relies on. */
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { openStore } from '../../storage/open.ts'
 import { probeStore } from '../../storage/probe.ts'
@@ -6,7 +6,7 @@ import type { Store } from '../../storage/store.ts'
 import type { Findings } from './finding.ts'
 import { tlsOfUrl } from './tls.ts'
 
-/** Somebody waits: two tries tell a store that is away from one that hiccups. */
+/** The user is waiting. Two attempts are enough to distinguish an outage from a transient error. */
 const TRIES = { attempts: 2, firstPauseMs: 500 }
 
 export async function examineRepositories({ repositories }: Config, findings: Findings): Promise<void> {
@@ -26,13 +26,13 @@ export async function examineRepositories({ repositories }: Config, findings: Fi
   }
 }
 
-/** The emulation of conditional writes would hide from the probes that a store ignores them. */
+/** Disables the emulation of conditional writes, so that the probes detect a store that ignores them. */
 function withoutEmulation(repository: RepositoryConfig): RepositoryConfig {
   return repository.type === 's3' && repository.conditionalWrites === 'auto' ? { ...repository, conditionalWrites: 'native' } : repository
 }
 
 async function examineStore(name: string, store: Store, findings: Findings): Promise<void> {
-  // Where not even this works the probes would say the same many times over.
+  // Fail early if listing fails. Otherwise every probe would report the same error.
   for await (const _ of store.list('holdfast/v1/')) break
   findings.well(name, 'reachable', store.name)
   await findings.guard(name, 'repository ID', async () => {

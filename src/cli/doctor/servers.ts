@@ -14,22 +14,23 @@ import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './gr
 import { tlsOfPostgres } from './tls.ts'
 
 interface Server {
-  /** A source, or a group's site. */
+  /** The name of a source, or of a site in a failover group. */
   object: string
   connection: string
-  /** Where the configuration names the folder of the programs. */
+  /** The configured directory of the PostgreSQL programs, if any. */
   binDir: string | undefined
-  /** pg_dump may be newer than the server; what starts on its files may not. */
+  /** If true, the programs must have the server's major version, because they run on its data files. `pg_dump` may be newer. */
   sameVersion: boolean
-  /** What the server says of its archive and its slots. */
+  /** Checks the server's WAL archiving and replication slots. */
   state?(): Promise<Finding[]>
-  /** Where the server takes writes: what the roles may do there. */
+  /** Checks the privileges of the roles. Called only on a primary. */
   roles(client: Client, findings: Findings): Promise<void>
 }
 
-/** A difference that makes a point in time another one than was meant. */
+/** The largest accepted clock offset. A larger offset would shift point-in-time recovery targets. */
 const CLOCK_MS = 1_000
 
+/** Connects to the PostgreSQL server of each source and site, and checks its TLS, clock, version and privileges. */
 export async function examineServers(config: Config, findings: Findings): Promise<void> {
   await findings.guard('sources', 'connections', async () => {
     for (const [name, source] of Object.entries(config.sources)) {
@@ -47,7 +48,7 @@ export async function examineServers(config: Config, findings: Findings): Promis
   }
 }
 
-/** Of a pair's source, one on each site. */
+/** Returns the server of a source, or one server per site if the source belongs to a failover group. */
 async function serversOfSource({ failoverGroups }: Config, name: string, source: PostgresSourceConfig): Promise<Server[]> {
   const words = parseConnection(await resolveSecret(source.connection))
   const [, pair] = Object.entries(failoverGroups).find(([group, { source: of }]) => group === source.group || of === name) ?? []
@@ -63,7 +64,7 @@ async function serversOfSource({ failoverGroups }: Config, name: string, source:
     roles: async (client, findings) => {
       const missing = await backupGrants(client, { physical, barrier: isCluster(source) && source.barrier })
       sayGrants(findings, name, 'backup', missing)
-      // A dump is proved on a cluster of its own, where the role is a superuser.
+      // A logical dump is verified on a separate cluster as a superuser, so it needs no grants.
       sayGrants(findings, name, 'verify', source.driver === 'postgres-physical' ? await verifyGrants(client) : [])
     },
   }))
@@ -89,7 +90,7 @@ async function serverOfSite(groupName: string, group: FailoverGroupConfig, name:
   }
 }
 
-/** Functions are granted per database, and pg_rewind connects to the first of these two that has them all. */
+/** Function privileges are granted per database. `pg_rewind` can use the configured database or `postgres`, so either one is sufficient. */
 async function rewindMissing(client: Client, site: Site): Promise<string[]> {
   const { replicationUser } = site.database
   const missing = await replicationGrants(client, replicationUser)
@@ -119,7 +120,9 @@ async function examine(server: Server, findings: Findings): Promise<void> {
   })
 }
 
-/** The server answered somewhere between; only what that cannot explain is an offset. */
+/**
+ * Compares the server's clock with the local clock, allowing an uncertainty of half the round trip. All times are in epoch milliseconds.
+ */
 export function clockOffset({ server, sent, answered }: { server: number; sent: number; answered: number }): {
   ok: boolean
   detail: string

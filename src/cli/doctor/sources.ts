@@ -1,4 +1,4 @@
-/** Each source's own preflight: what would make its next backup fail or say less. */
+/** Checks the sources and their PostgreSQL servers. */
 import { access, constants } from 'node:fs/promises'
 import { ownersOf } from '../../config/logs.ts'
 import type { Config } from '../../config/schema.ts'
@@ -7,6 +7,7 @@ import type { Findings } from './finding.ts'
 
 const PREFLIGHT_MS = 120_000
 
+/** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
 export async function examineSources(config: Config, findings: Findings, services: OpenedServices): Promise<void> {
   const { sources } = config
   examineLogs(config, findings)
@@ -32,7 +33,10 @@ export async function examineSources(config: Config, findings: Findings, service
   }
 }
 
-/** Not refused where it is read: a host that only ships its log needs to know no source. */
+/**
+ * Reports archives with a `keep` setting that no source uses. Configuration validation allows them, because a host that only archives WAL
+ * needs no sources.
+ */
 function examineLogs(config: Config, findings: Findings): void {
   for (const [name, { keep }] of Object.entries(config.archives)) {
     if (keep === undefined) continue

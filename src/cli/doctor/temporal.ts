@@ -1,4 +1,4 @@
-/** Temporal: reachable, knows our search attributes, runs our schedules, and has a worker on every queue. */
+/** Checks that Temporal is reachable and has the search attributes, the schedules, and a worker on every task queue. */
 import type { Client } from '@temporalio/client'
 import type { Config } from '../../config/schema.ts'
 import { countWorkers, type Queue, queuesOf } from '../../state/queues.ts'

@@ -1,17 +1,17 @@
-/** Whether what leaves this machine is encrypted, and the other side known. Pure. */
+/** Decides whether a connection that leaves this machine is encrypted and authenticates the server. Performs no I/O. */
 
-/** Sockets and loopback addresses never leave the machine. */
+/** Returns true for Unix sockets and loopback addresses. */
 export function staysHere(host: string): boolean {
   return host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
 }
 
-/** `next` is there where something needs attention. */
+/** The result of a TLS check. `next` is set only if the check failed. */
 export interface TlsVerdict {
   detail: string
   next?: string
 }
 
-/** `encrypted` is what the server says of this very session. */
+/** Checks a PostgreSQL connection. `encrypted` is the value that `pg_stat_ssl` reports for the session. */
 export function tlsOfPostgres({ host, sslmode, encrypted }: { host: string; sslmode: string; encrypted: boolean }): TlsVerdict {
   if (staysHere(host)) return { detail: `${host || 'a local socket'} stays on this machine` }
   if (!encrypted)
@@ -24,7 +24,7 @@ export function tlsOfPostgres({ host, sslmode, encrypted }: { host: string; sslm
   return { detail: `encrypted now, but with sslmode=${sslmode} ${gap}`, next: 'set sslmode=verify-full with sslrootcert in the connection' }
 }
 
-/** For endpoints that are URLs. */
+/** Checks an HTTP or HTTPS endpoint. */
 export function tlsOfUrl(url: string): TlsVerdict {
   const { protocol, hostname } = new URL(url)
   if (protocol === 'https:') return { detail: `${url} is encrypted` }

@@ -1,4 +1,4 @@
-/** The programs that this configuration needs on the machine of a worker, with their versions. */
+/** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import { type Config, isPostgres } from '../../config/schema.ts'
 import { checkProgramVersion } from '../../drivers/redis/versions.ts'
@@ -33,8 +33,10 @@ const BASEBACKUP = [...PHYSICAL, 'pg_basebackup']
 const LOGICAL = ['pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuumdb']
 
 /**
- * Each once. `postgres` is the folder of PostgreSQL's programs where the configuration names none: without it they are left out,
- * since only the server can tell which version it needs.
+ * Lists the required programs without duplicates.
+ *
+ * @param postgres - The directory of the PostgreSQL programs for sources and sites without `binDir`. If omitted, those programs are
+ *   skipped, because their version depends on the server.
  */
 export function toolsOf({ repositories, sources, failoverGroups, applications }: Config, postgres?: string): Tool[] {
   const version = (program: string, why: string, args = ['--version']): Tool => ({ program, args, why })

@@ -1,4 +1,4 @@
-/** The first files of an installation: the configuration, and the two keys that nothing can replace. */
+/** Writes the files of a new installation: the configuration, the encryption identity and the signing key. */
 import { mkdir, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../catalog/signing.ts'
@@ -20,7 +20,7 @@ export interface Initialised {
   repositoryId: string
   identityFile: string
   signingKeyFile: string
-  /** Where the connection has a password. */
+  /** Set if the connection has a password. */
   passwordFile?: string
   recipient: string
   publicKey: string
@@ -32,7 +32,7 @@ export interface Initialised {
 
 export interface Wanted {
   config: string
-  /** Folder for the keys; "keys" beside the configuration by default. */
+  /** The directory for the keys. Defaults to `keys` next to the configuration file. */
   keys?: string | undefined
 }
 
@@ -44,7 +44,11 @@ interface Files {
   passwordFile: string
 }
 
-/** Where everything will be written. Throws where one of the files exists: nothing is overwritten. */
+/**
+ * Resolves the paths of the files that `init` writes.
+ *
+ * @throws INPUT_INVALID if any of the files exists.
+ */
 export async function planFiles(wanted: Wanted): Promise<Files> {
   const config = resolve(wanted.config)
   const keys = resolve(wanted.keys ?? join(dirname(config), 'keys'))
@@ -54,7 +58,7 @@ export async function planFiles(wanted: Wanted): Promise<Files> {
   return files
 }
 
-/** Writes the configuration and the keys; of a server, with a source for each of its databases. */
+/** Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. */
 export async function initialise(files: Files, server?: FoundServer): Promise<Initialised> {
   const { config, keys, identityFile, signingKeyFile, passwordFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
@@ -99,7 +103,7 @@ export async function initialise(files: Files, server?: FoundServer): Promise<In
 
 function nextSteps(config: string, source: string | undefined): string[] {
   const given = resolve(DEFAULT_FILE) === config ? '' : ` --config ${shellWord(config)}`
-  // A clone may not be on PATH.
+  // If Holdfast runs from a clone, `holdfast` may not be on PATH.
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
   if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${given}`]
   return [
@@ -117,7 +121,11 @@ async function requireAbsent(file: string): Promise<void> {
   if (there) throw existing(file)
 }
 
-/** Throws INPUT_INVALID where the file exists. */
+/**
+ * Writes a file that must not exist yet.
+ *
+ * @throws INPUT_INVALID if the file exists or cannot be written.
+ */
 export async function writeNew(file: string, text: string, mode: number): Promise<void> {
   await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'EEXIST') throw existing(file)

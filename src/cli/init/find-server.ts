@@ -1,4 +1,4 @@
-/** Which PostgreSQL server `init` looks at: the one that was named, else one on this machine. */
+/** Finds the PostgreSQL server for `init` and lists the databases to back up. Uses short, read-only sessions. */
 import { readdir } from 'node:fs/promises'
 import { connect } from 'node:net'
 import { userInfo } from 'node:os'
@@ -8,10 +8,10 @@ import { type ConnectionWords, describeConnection, formatConnection, parseConnec
 import { type FoundServer, lookAtServer } from './look-at-server.ts'
 
 export interface Named {
-  /** As libpq takes it: `postgres://…` or `host=… user=…`. */
+  /** A libpq connection string: `postgres://…` or `host=… user=…`. */
   connection?: string | undefined
   env?: NodeJS.ProcessEnv
-  /** Where PostgreSQL puts its sockets. */
+  /** Directories to search for PostgreSQL sockets. */
   socketFolders?: readonly string[]
 }
 
@@ -22,8 +22,10 @@ const FROM_ENVIRONMENT = {
 }
 
 /**
- * Undefined where nobody named a server and none runs on this machine. Throws where the named one cannot be reached, and where
- * any server refuses the login.
+ * Inspects the server that `connection` or the libpq environment variables name, or else a server on this machine.
+ *
+ * @returns Undefined if no server was named and none runs locally.
+ * @throws SOURCE_UNREACHABLE if the named server is unreachable, or if a server rejects the login and no other login succeeds.
  */
 export async function findServer({
   connection,
@@ -47,7 +49,7 @@ export async function findServer({
       } catch (error) {
         if (!(error instanceof HoldfastError) || error.code !== 'SOURCE_UNREACHABLE') throw error
         const isRefusal = String(error.details?.['sqlstate'] ?? '').startsWith('28')
-        // A socket file may be left of a server that has gone: the next place is tried.
+        // The socket file may be left over from a stopped server, so continue with the next candidate.
         if (!isRefusal && host === undefined) continue
         refused ??= isRefusal ? loginRefused(error, tried) : error
       }
@@ -62,7 +64,7 @@ export async function findServer({
   })
 }
 
-/** A container may have a user without a name. */
+/** In a container, the user may have no name, and `userInfo` throws. */
 function systemUser(): string {
   try {
     return userInfo().username
@@ -71,9 +73,12 @@ function systemUser(): string {
   }
 }
 
+/** An example command for error messages and hints. */
 export const EXAMPLE = `holdfast init --connection 'postgres://USER:PASSWORD@HOST:5432/'`
 
-/** By port, so that the usual 5432 comes first. */
+/**
+ * Returns the local sockets sorted by port, so that the default 5432 usually comes first, followed by the loopback address if it is open.
+ */
 async function localPlaces(folders: readonly string[], port: string | undefined): Promise<ConnectionWords[]> {
   const sockets: { host: string; port: string }[] = []
   for (const host of folders)
@@ -100,7 +105,7 @@ function listens({ host, port }: { host: string; port: string }): Promise<boolea
   })
 }
 
-/** On a socket the server knows who asks, so a role named like the user needs no password. */
+/** For a socket, suggests a role named after the system user, because peer authentication needs no password. */
 function loginRefused(error: HoldfastError, words: ConnectionWords): HoldfastError {
   const place = describeConnection(formatConnection(words))
   const onSocket = words['host']?.startsWith('/')

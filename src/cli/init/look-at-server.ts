@@ -11,22 +11,23 @@ import { identifier } from '../../drivers/postgres-common/sql.ts'
 
 export interface FoundDatabase {
   name: string
-  /** Unknown where the role may not connect to it. */
+  /** Absent if the role may not connect to the database. */
   bytes?: number
-  /** Why it is not backed up. */
+  /** The reason why the database is not backed up, if any. */
   leftOut?: string
 }
 
+/** A PostgreSQL server and its databases, as `init` inspected them. */
 export interface FoundServer {
   /** `user@host:port`, without a password. */
   place: string
   version: string
   databases: FoundDatabase[]
-  /** Only such a role may read the passwords of others. */
+  /** Only a superuser can back up role passwords. */
   superuser: boolean
-  /** What a backup will lack, and what to do about it. */
+  /** Data that backups will miss, with the remedy. */
   warnings: string[]
-  /** With the password; of no database in particular. */
+  /** The connection parameters, including the password and excluding the database name. */
   words: ConnectionWords
 }
 
@@ -40,13 +41,18 @@ interface Facts {
 interface Row {
   name: string
   current: boolean
-  /** The role owns it, so it may read what is in it. */
+  /** True if the role owns the database. It is then assumed to have read access. */
   own: boolean
   mayConnect: boolean
   bytes: string | null
 }
 
-/** Throws SOURCE_UNREACHABLE, and NOT_FOUND where the role can back up nothing there. */
+/**
+ * Reads the version and the databases of a server.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection fails.
+ * @throws NOT_FOUND if the role can back up no database.
+ */
 export async function lookAtServer(words: ConnectionWords): Promise<FoundServer> {
   const { dbname: named, ...server } = words
   const place = describeConnection(formatConnection(server)).replace(/\/$/, '')
@@ -55,7 +61,7 @@ export async function lookAtServer(words: ConnectionWords): Promise<FoundServer>
     rows: await databasesOf(client),
     contents: await contentsOf(client),
   }))
-  // The database "postgres" is there on every server, and mostly nothing is in it.
+  // The `postgres` database exists on every server and is usually empty.
   const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isEmpty(server)
   const databases = rows.map((row): FoundDatabase => {
     const leftOut = reasonToLeaveOut(row, facts, postgresIsEmpty)
@@ -97,7 +103,7 @@ async function databasesOf(client: Client): Promise<Row[]> {
   return rows
 }
 
-/** Of the database that the session is in. */
+/** Inspects the tables and sequences of the session's database. */
 async function contentsOf(client: Client): Promise<{ empty: boolean; unreadable: string[] }> {
   const { rows } = await client.query<{ name: string; readable: boolean }>(`
     select format('%I.%I', nspname, relname) as name, has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') as readable
@@ -106,9 +112,9 @@ async function contentsOf(client: Client): Promise<{ empty: boolean; unreadable:
   return { empty: rows.length === 0, unreadable: rows.filter(({ readable }) => !readable).map(({ name }) => name) }
 }
 
-/** Whether the database "postgres" has nothing to back up. */
+/** Returns true if the `postgres` database has no user tables or sequences, or cannot be inspected. */
 export async function isEmpty(server: ConnectionWords): Promise<boolean> {
-  // A role that may not enter it leaves it out for that reason.
+  // If the role cannot connect, the database is excluded anyway.
   return look(server, 'postgres', contentsOf).then(
     ({ empty }) => empty,
     () => true,
@@ -122,7 +128,7 @@ function reasonToLeaveOut(
 ): string | undefined {
   if (!mayConnect) return `${role} may not connect to it`
   if (name === 'postgres' && postgresIsEmpty) return 'it is empty'
-  // The configuration has no other way to write it.
+  // The configuration syntax cannot escape this sequence.
   if (name.includes('$' + '{')) return 'its name looks like a reference to a secret'
   return readsAll || own || current ? undefined : `${role} may not read everything in it`
 }

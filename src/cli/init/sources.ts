@@ -3,15 +3,15 @@ import { bytes } from '../../core/readable.ts'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
 import type { FoundDatabase, FoundServer } from './look-at-server.ts'
 
-/** Of the source that holds the configuration itself. */
+/** The template uses this name for the source that backs up the configuration. */
 const TAKEN = ['holdfast-config']
 
 export interface NamedDatabase extends FoundDatabase {
-  /** As commands name it. */
+  /** The name of the database's source. */
   source: string
 }
 
-/** Each database that is backed up, with a name that a source may have. */
+/** Assigns a valid, unique source name to each database that is backed up. */
 export function nameSources(databases: readonly FoundDatabase[]): NamedDatabase[] {
   const taken = new Set(TAKEN)
   return databases
@@ -35,10 +35,10 @@ function plainName(name: string): string {
   return plain.slice(0, 63) || 'database'
 }
 
-/** A password as it stands within quotes of a connection string. */
+/** Escapes a password for use inside single quotes in a connection string. */
 export const quotedPassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
 
-/** YAML, to stand below `sources:`. The password is in a file of its own. */
+/** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
 export function sourcesYaml({ words, superuser }: FoundServer, databases: readonly NamedDatabase[], passwordFile: string): string {
   const { password, ...open } = words
   return databases
@@ -52,7 +52,7 @@ export function sourcesYaml({ words, superuser }: FoundServer, databases: readon
     .join('\n')
 }
 
-/** Where no server was found: to be filled in. */
+/** The placeholder source that is written if no server was found. */
 export const EXAMPLE_SOURCE = entry(
   'orders',
   '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',

@@ -1,8 +1,7 @@
-/** The holdfast.yaml that `holdfast init` writes: valid as it is, with comments for what else is possible. */
 import { join } from 'node:path'
 
 export interface TemplateParts {
-  /** Where the configuration lies, and its name there. */
+  /** The directory of the configuration file. `file` is its base name. */
   folder: string
   file: string
   repositoryId: string
@@ -11,10 +10,11 @@ export interface TemplateParts {
   signingKeyFile: string
   publicKey: string
   keyId: string
-  /** Entries of `sources`. */
+  /** The YAML entries under `sources:`. */
   sources: string
 }
 
+/** Renders the holdfast.yaml that `init` writes: a valid configuration with commented examples of further options. */
 export function configTemplate(parts: TemplateParts): string {
   const quoted = (text: string) => JSON.stringify(text)
   return `# Holdfast. docs/config.md explains every key, and holdfast doctor checks this file.

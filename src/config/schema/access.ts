@@ -1,4 +1,4 @@
-/** Who may use the page and the API of `holdfast serve`. */
+/** Schema of `access`: authentication and roles for the web UI and API of `holdfast serve`. */
 import { z } from 'zod'
 import { ROLES } from '../../contract/vocabulary.ts'
 import { secret } from './values.ts'

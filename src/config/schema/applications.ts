@@ -1,4 +1,4 @@
-/** What stands around a source: applications that are stopped while it is replaced, and projections that are built anew from it. */
+/** Schemas of `applications`, which are stopped during a restore in place, and `projections`, which are rebuilt after it. */
 import { z } from 'zod'
 import { command, duration, secret, taskHost } from './values.ts'
 
@@ -25,12 +25,14 @@ const commands = z.strictObject({
   running: command.optional().describe('exit code 0 while it runs. Without this command, Holdfast assumes that it runs'),
   ...timing,
 })
+/** An entry of `applications`: how to stop and start one dependent application. */
 export const applicationSchema = z.discriminatedUnion('type', [kubernetes, systemd, commands])
 export type ApplicationConfig = z.infer<typeof applicationSchema>
 export type KubernetesConfig = z.infer<typeof kubernetes>
 export type SystemdConfig = z.infer<typeof systemd>
 export type CommandApplicationConfig = z.infer<typeof commands>
 
+/** An entry of `projections`: the admin API that rebuilds one projection. */
 export const projectionSchema = z.strictObject({
   host: taskHost.optional(),
   rebuild: z.url().describe('address that starts the rebuild by POST, like http://shop:8000/admin/replay'),

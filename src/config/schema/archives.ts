@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { duration, name } from './values.ts'
 
+/** An entry of `archives`: storage for the log segments that an engine ships with `holdfast wal-push`. */
 export const archiveSchema = z.strictObject({
   repository: name.describe('repository for its segments'),
   keep: duration.optional().describe('how long to keep segments. Those that a recovery point needs are kept longer. Default: for ever'),

@@ -1,4 +1,4 @@
-/** Copies of a source's points in other repositories: which of them, when, and how they are looked at there. */
+/** Schemas of the settings that all sources have, regardless of driver: repository, replicas, schedules, retention and verification. */
 import { z } from 'zod'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { name } from './values.ts'

@@ -14,11 +14,11 @@ const schedule = z.strictObject({
   ...scheduleRules,
 })
 
-/** Kinds of points that the driver can make by schedule. Beside what every source has: retention, and proofs. */
+/** Builds the schema of `schedules`. The valid keys are the given names, `retention` and `verify`. */
 export const schedulesOf = <const K extends string>(...kinds: K[]) =>
   z.partialRecord(z.enum([...kinds, 'retention', 'verify']), schedule).default({})
 
-/** Proofs by calendar, and questions of the user's own, in the shape that the driver can ask. Their `name` is shown in the proof. */
+/** Builds the schema of `verify`: the verification calendars, and user-defined checks in the driver's own format. */
 export const verifyWith = <C extends z.ZodType>(check: C) =>
   z
     .strictObject({
@@ -28,6 +28,7 @@ export const verifyWith = <C extends z.ZodType>(check: C) =>
     })
     .prefault({})
 
+/** The optional `name` of a user-defined check, which reports show. */
 export const assertionName = z.string().optional().describe('name of the check in reports')
 
 const migration = z.strictObject({
@@ -35,15 +36,17 @@ const migration = z.strictObject({
   check: command.optional().describe('command that checks the result: exit code 0 if all is well'),
 })
 
+/** Default of `stallTimeout`, unless a driver sets its own. */
 export const DEFAULT_STALL_TIMEOUT = '15m'
 
-/** The setting of the progress watchdog, with a driver's default. */
+/** Builds the schema of `stallTimeout`, the timeout of the progress watchdog, with the given default. */
 export const stallTimeoutOf = (fallback: string) =>
   duration
     .regex(/^0*[1-9]/, 'write a duration above zero, like 15m')
     .default(fallback)
     .describe('a step of a backup, verification, copy or restore fails if it makes no progress for this long')
 
+/** The fields that every driver spreads into its source schema. */
 export const everySource = {
   host: taskHost.optional(),
   repository: name.describe('repository for its backups'),

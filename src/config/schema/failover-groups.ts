@@ -1,4 +1,4 @@
-/** A pair of sites: how each is run, how the old one is kept from writing, how clients are moved. */
+/** Schema of `failoverGroups`: the two sites, how the old primary is fenced, and how clients are redirected. */
 import { z } from 'zod'
 import { awsKey, binDir, command, duration, name, osUser, secret, taskHost } from './values.ts'
 
@@ -15,6 +15,7 @@ const site = z.strictObject({
     .strictObject({ start: command, stop: command, mask: command, unmask: command })
     .describe('commands that control the server, like systemctl. After mask, nothing may be able to start it'),
 })
+/** One site of a failover group: a PostgreSQL server and the commands that control it. */
 export type SiteConfig = z.infer<typeof site>
 
 const fence = z.discriminatedUnion('type', [
@@ -31,6 +32,7 @@ const fence = z.discriminatedUnion('type', [
   }),
 ])
 export type FenceConfig = z.infer<typeof fence>
+/** Fencing by user-defined commands, for a host that does not answer. */
 export type CommandFenceConfig = Extract<FenceConfig, { type: 'command' }>
 
 const ttl = z.number().int().default(30).describe('seconds that clients may remember the old address')
@@ -69,6 +71,7 @@ const route53 = z.strictObject({
   secretAccessKey: secret.optional(),
 })
 export const trafficSchema = z.discriminatedUnion('type', [rfc2136, route53])
+/** A DNS record that a failover points to the new primary. */
 export type TrafficConfig = z.infer<typeof trafficSchema>
 export type Rfc2136Config = z.infer<typeof rfc2136>
 export type Route53Config = z.infer<typeof route53>
@@ -80,8 +83,10 @@ const check = z.union([
   }),
   z.strictObject({ sql: z.string().describe('query that returns true if all is well') }),
 ])
+/** An HTTP or SQL check that runs after a failover. */
 export type CheckConfig = z.infer<typeof check>
 
+/** An entry of `failoverGroups`. */
 export const failoverGroup = z.strictObject({
   ownedBy: z.string().optional().describe('owner to name in messages'),
   service: z.string().optional().describe('name of the service in messages to customers, like "The shop"'),

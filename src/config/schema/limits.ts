@@ -1,4 +1,4 @@
-/** When a source may be backed up, and how much of the network its repository may take. */
+/** Schemas of backup windows, bandwidth limits and the concurrency limit of uploads. */
 import { z } from 'zod'
 import { size } from './values.ts'
 
@@ -23,6 +23,7 @@ export const bandwidthSchema = z.strictObject({
     .describe('other limits at certain times; the first that matches applies'),
   timezone,
 })
+/** Upload limits of a repository, in bytes per second and per worker. */
 export type BandwidthConfig = z.infer<typeof bandwidthSchema>
 
 export const concurrentBackups = z

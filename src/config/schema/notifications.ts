@@ -1,4 +1,4 @@
-/** Who is told of trouble, how, and how soon. */
+/** Schema of `notifications`: channels, and the delay and routing of each severity. */
 import { z } from 'zod'
 import { INCIDENT_KINDS, type IncidentKind, SEVERITIES } from '../../contract/notify.ts'
 import { duration, name, secret } from './values.ts'
@@ -48,6 +48,7 @@ const ntfy = z.strictObject({
 })
 
 export const channelSchema = z.discriminatedUnion('type', [email, slack, webhook, pagerduty, ntfy])
+/** One notification channel, distinguished by `type`. */
 export type ChannelConfig = z.infer<typeof channelSchema>
 export type EmailConfig = z.infer<typeof email>
 
@@ -59,6 +60,7 @@ const severity = (after: string, usual: string) =>
     })
     .prefault({})
 
+/** The `notifications` section. */
 export const notificationsSchema = z.strictObject({
   channels: z.record(name, channelSchema).default({}),
   severities: z

@@ -13,7 +13,7 @@ const limit = z
   .refine(({ warn, cap }) => warn === undefined || cap === undefined || bytesOf(warn) < bytesOf(cap), 'warn must be less than cap')
   .optional()
 
-/** The form of a repository ID. */
+/** A repository ID, which is a GUID. */
 export const repositoryId = z.guid()
 const id = repositoryId.optional().describe('repository ID, which every write requires; holdfast repository init or attach sets it')
 
@@ -62,6 +62,7 @@ const sshRepository = z.strictObject({
   concurrentBackups,
 })
 
+/** An entry of `repositories`: an S3 bucket, a local directory, or a directory on an SSH host. */
 export const repositorySchema = z.discriminatedUnion('type', [s3Repository, folderRepository, sshRepository])
 export type RepositoryConfig = z.infer<typeof repositorySchema>
 export type S3RepositoryConfig = z.infer<typeof s3Repository>

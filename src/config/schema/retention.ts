@@ -1,4 +1,4 @@
-/** How long points stay: rules for all kinds, for one kind, and for one repository; and those that a schedule states itself. */
+/** Schemas of retention rules: general, per kind of recovery point, per repository and per schedule. */
 import { z } from 'zod'
 import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { duration, name } from './values.ts'
@@ -19,15 +19,15 @@ const rulesOfKind = z
     'keeps no point: give at least one of keepLast, keepWithin, daily, weekly, monthly, yearly',
   )
 
-// What a restore replaced has a time of its own: see SAFETY_COPY_DAYS.
+// Safety backups (`pre_restore`) have a fixed retention period: see `SAFETY_BACKUP_DAYS`.
 const kinds = z
   .partialRecord(z.enum(POINT_KINDS).exclude(['pre_restore']), rulesOfKind)
   .default({})
   .describe('own rules for a kind of backup; the general rules do not apply to it')
 
-/** Where nothing is said; kept apart from what is said, so that a report can tell the two. */
+/** Default of `keepLast`. It is applied after parsing, so that reports can distinguish it from a configured value. */
 export const KEEP_LAST = 7
-/** The same of points of these kinds, for drivers whose points are many. */
+/** Default `keepLast` by kind, for drivers that create many recovery points. */
 const KEEP_LAST_OF_KINDS: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
   rocksdb: { scheduled: 7, incremental: 10 },
   bucket: { scheduled: 7, incremental: 30 },
@@ -42,13 +42,13 @@ const keepLast = z
   .describe('keep so many of the newest, in addition to the other rules')
 const rules = { keepLast, keepWithin, ...spans, kinds }
 
-/** Without its default: give it `.prefault({})`. */
+/** The `retention` setting of a source. It has no default: add one with `.prefault({})`. */
 export const retention = z.strictObject({
   ...rules,
   repositories: z.record(name, z.strictObject(rules)).default({}).describe('own rules for a repository; they replace all others there'),
 })
 
-/** What a source of the driver has where it says nothing of retention. */
+/** Returns the `retention` setting of a source of this driver that configures none. */
 export function usualRetention(driver: string) {
   const usual = Object.entries(KEEP_LAST_OF_KINDS[driver] ?? {})
   return { kinds: Object.fromEntries(usual.map(([kind, count]) => [kind, { keepLast: count }])) }
@@ -57,7 +57,7 @@ export type RetentionConfig = z.infer<typeof retention>
 
 const count = (span: string) => z.number().int().positive().optional().describe(`keep the newest of each of so many ${span}`)
 
-/** The same in the words of a schedule, for the points that it makes: with any of them, only they hold for that kind. */
+/** Retention rules on a schedule. If any is set, they replace the general rules for the kind that the schedule creates. */
 export const scheduleRules = {
   retention: duration
     .optional()
@@ -68,4 +68,5 @@ export const scheduleRules = {
   monthly: count('months'),
   yearly: count('years'),
 }
+/** The keys of a schedule that are retention rules. */
 export const SCHEDULE_RULES = Object.keys(scheduleRules) as (keyof typeof scheduleRules)[]

@@ -17,6 +17,7 @@ const fact = z.strictObject({
   fact: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
 })
 
+/** An entry of `sets`: sources that are backed up together and restored in dependency order. */
 export const setSchema = z.strictObject({
   sources: z.array(member).min(1),
   order: z

@@ -1,4 +1,4 @@
-/** Storage classes that points of an age are moved into, and how they are brought back from an archive. */
+/** Schemas of `repositories`, including their storage class transitions, and of `archives`. */
 import { z } from 'zod'
 import { POINT_KINDS } from '../../core/ids.ts'
 import { STORAGE_CLASSES } from '../../core/storage-classes.ts'
@@ -15,6 +15,7 @@ export const transitions = z
   .optional()
   .describe('move old backups to cheaper storage classes')
 
+/** Settings for retrieving recovery points from an archive storage class. */
 export const retrieval = z
   .strictObject({
     tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),

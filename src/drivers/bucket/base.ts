@@ -1,21 +1,25 @@
-/** What an incremental finds in its base: the index, and the packs of which it still needs something. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { CaptureRequest } from '../driver.ts'
 import { entriesOf, type Packed, type Versioned } from './entries.ts'
 import { INDEX } from './indexed.ts'
 
+/** The index and the packs of the recovery point that an incremental backup is based on. */
 export interface Base<T> {
   entries: AsyncGenerator<T>
-  /** Those of its packs that are among the names. */
+  /** Returns the packs of the base recovery point that have one of the given names. */
   packs(names: ReadonlySet<string>): Artifact[]
   warnings: readonly string[]
 }
 
 async function* nothing<T>(): AsyncGenerator<T> {}
 
-/** A worker that only takes backups may have no key to read them: then it stores everything, and says so. */
-/** A source may have had another way before: then nothing of it is of use. `by` is what its entries have to have. */
+/**
+ * Opens the index of the base recovery point. The result is empty, so that all objects are stored again, if there is no base, if the base
+ * used the other storage method, or if this worker has no age identity to decrypt it. The last case adds a warning.
+ *
+ * @param locationField - `pack` for a backup into packs, `at` for a backup into a `copyTo` bucket.
+ */
 export async function baseEntries<T extends Packed | Versioned>({ base, baseSource }: CaptureRequest, by: 'pack' | 'at'): Promise<Base<T>> {
   const index =
     (base?.inventory?.['copies'] === undefined) === (by === 'pack') ? base?.artifacts.find(({ part }) => part === INDEX) : undefined

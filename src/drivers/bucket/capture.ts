@@ -1,4 +1,7 @@
-/** The capture: the listing beside the index of the base, what is new into packs, and a line of the index for every object. */
+/**
+ * Backs up a bucket: compares its listing with the base index, stores new and changed objects in packs, and writes an index entry for every
+ * object.
+ */
 import { buffer } from 'node:stream/consumers'
 import { Readable } from 'node:stream'
 import { createOmissions, VANISHED } from '../../core/omissions.ts'
@@ -23,16 +26,16 @@ import { recordingSelection, selectionSettings } from './selection.ts'
 import { sideBySide } from './side-by-side.ts'
 import { createTally } from './tally.ts'
 
-/** Fetched ahead, each whole in memory. */
+/** Objects up to this size are prefetched into memory. */
 const SMALL = 1024 * 1024
 
 interface Found {
   listed: Listed
-  /** In the base, or packed by an earlier try, as it is now. */
+  /** Set if the base recovery point or an earlier attempt already stores the object in its current state. */
   known?: Packed
 }
 
-/** What became of one key of the listing. */
+/** The result of fetching one listed key: already stored, opened for reading, or deleted since the listing. */
 type Taken = { known: Packed } | { object: OpenObject; changed: boolean } | { gone: string }
 
 export async function capture(origin: Origin, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
@@ -64,7 +67,7 @@ async function captureFrom(
   const tally = createTally()
   const used = new Set<string>()
   const omissions = createOmissions()
-  /** Written anew between the listing and the reading. */
+  /** Number of objects that were overwritten after they were listed and before they were read. */
   let moved = 0
   const found = beside(selected(list(bucket, config, context), recordingSelection(config, omissions)), base.entries, earlier.entries)
   const ahead = {
@@ -136,7 +139,7 @@ async function* beside(
   }
 }
 
-/** Whoever writes an object, or its metadata, gives it another time. */
+/** Any write to an object or its metadata changes its modification time, so the listing is enough to detect it. */
 const isSame = (entry: Packed, { key, size, etag, modified }: Listed): boolean =>
   entry.key === key && entry.size === size && entry.etag === etag && entry.modified === modified
 

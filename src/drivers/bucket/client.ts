@@ -1,6 +1,7 @@
 /**
- * The bucket by its API: every call is tried again where the store is out of reach, and its errors are those of a source. What else
- * fails meanwhile, like a repository that is written to, is no matter of the bucket.
+ * The S3 client of the bucket driver: retries, paged listing, and conversion of store errors to source errors.
+ *
+ * Only errors of S3 requests are converted. Other errors, such as a failed write to the repository, pass through unchanged.
  */
 import { GetBucketAclCommand, GetBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
 import { ERRORS, HoldfastError } from '../../core/errors.ts'
@@ -11,29 +12,30 @@ import type { DriverWiring } from '../driver.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import type { BucketSourceConfig } from './config.ts'
 
+/** The settings for accessing a bucket, and the resolver for their secrets. */
 export interface Origin {
   config: BucketSourceConfig
   wiring: Pick<DriverWiring, 'source' | 'secret'>
 }
 
 export interface Bucket {
-  /** For people. */
+  /** Describes the bucket in messages. */
   title: string
   name: string
   client: S3Client
-  /** What the store calls itself in its answers; nothing before the first. */
+  /** The `Server` header of the latest response. Empty before the first response. */
   readonly server: string
-  /** Objects that a listing left out, and that were found all the same. */
+  /** Objects that were missing from a listing and were found by requesting their keys directly. */
   forgotten: { count: number; first?: string | undefined }
-  /** Tried again while the store is out of reach. */
+  /** Runs a request, and retries it while the store is unreachable. */
   call<T>(what: string, key: string, signal: AbortSignal | undefined, work: () => Promise<T>): Promise<T>
-  /** The same for a stream, which tells of its own progress. */
+  /** Starts the same retry policy for a stream, which reports its progress itself. */
   begin: BeginTries
-  /** What a try failed with. */
+  /** Converts the error of a failed request to a Holdfast error. */
   problem(error: unknown, what: string, key: string): unknown
 }
 
-/** Closes it whatever happens. */
+/** Runs `work` with a client for the bucket, and always closes the client afterwards. */
 export async function withBucket<T>({ config, wiring }: Origin, work: (bucket: Bucket) => Promise<T>): Promise<T> {
   const { endpoint, region, caFile, accessKeyId, secretAccessKey, concurrency } = config
   const credentials =
@@ -106,17 +108,20 @@ const CODES: Record<string, HoldfastError['code']> = {
   STORE_UNSUPPORTED: 'SOURCE_UNFIT',
 }
 
-/** Whether the one may ask its store to copy from the other: by the same keys, at the same endpoint; AWS is one in all regions. */
+/**
+ * True if a server-side copy between the two buckets is possible: they have the same endpoint and credentials. All AWS regions count as one
+ * store.
+ */
 export function sameStore({ config: one }: Origin, { config: other }: Origin): boolean {
   return one.endpoint === other.endpoint && one.accessKeyId === other.accessKeyId && one.secretAccessKey === other.secretAccessKey
 }
 
 const NO_BUCKET = 'create the bucket, or correct its name'
-/** No object is missing there, but all of it. */
+/** True if a NOT_FOUND error refers to the whole bucket and not to an object. */
 export const isNoBucket = ({ code, cause }: HoldfastError): boolean =>
   code === 'NOT_FOUND' && (cause as Error | undefined)?.name === 'NoSuchBucket'
 
-/** What the layers below say of a repository's store, said of a source. */
+/** Converts an error of the storage layer, which is worded for repositories, to the matching source error. */
 function ofSource(error: unknown, bucket: string): unknown {
   if (!(error instanceof HoldfastError)) return error
   const { code, message, cause, retryable } = error
@@ -128,7 +133,10 @@ function ofSource(error: unknown, bucket: string): unknown {
   return new HoldfastError(ours, message, { object: bucket, cause: error, retryable, next })
 }
 
-/** The place and who owns it: what is in it, and when it was made, are no part of its name. What is lost can still be restored elsewhere. */
+/**
+ * Identifies a bucket by host, name, prefix and owner. Its contents and creation time do not affect the fingerprint. A missing bucket has
+ * the owner `absent` and is not an error, so that its backups can still be restored to another bucket.
+ */
 export async function fingerprintOf({ config }: Origin, bucket: Bucket, below = ''): Promise<string> {
   const acl = await bucket
     .call('read the owner of', bucket.name, undefined, () => bucket.client.send(new GetBucketAclCommand({ Bucket: bucket.name })))
@@ -140,7 +148,7 @@ export async function fingerprintOf({ config }: Origin, bucket: Bucket, below = 
   return `s3://${host}/${bucket.name}/${below}${config.prefix}#${acl.Owner?.ID ?? 'unknown'}`
 }
 
-/** Undefined where it was never switched on. */
+/** Returns the versioning status, or undefined if versioning was never enabled. */
 export async function versioningOf({ call, client, name }: Bucket, signal?: AbortSignal): Promise<'Enabled' | 'Suspended' | undefined> {
   const ask = () => client.send(new GetBucketVersioningCommand({ Bucket: name }), { abortSignal: signal })
   return (await call('read the versioning of', name, signal, ask)).Status

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the `bucket` driver. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { retention, usualRetention } from '../../config/schema/retention.ts'
@@ -36,6 +36,7 @@ const copyTo = z.strictObject({
   secretAccessKey: secret.optional(),
 })
 
+/** Schema of a source with `driver: bucket`, which backs up the objects of an S3-compatible bucket. */
 export const bucketSource = z.strictObject({
   driver: z.literal('bucket'),
   ...everySource,

@@ -1,4 +1,3 @@
-/** The contents of a point that points into copies, and whether these are all there. */
 import { HoldfastError } from '../../core/errors.ts'
 import { type Bucket, withBucket } from './client.ts'
 import type { DriverContext } from '../driver.ts'
@@ -11,6 +10,7 @@ import { sideBySide } from './side-by-side.ts'
 import { byKey, listVersions, type Version } from './version-listing.ts'
 import { versionedContents } from './versioned-contents.ts'
 
+/** Returns the object source for a recovery point whose objects are in a `copyTo` bucket. */
 export function copiedContents(copies: Copies, point: Point): Contents {
   const { context, manifest } = point
   return {
@@ -29,7 +29,7 @@ export function copiedContents(copies: Copies, point: Point): Contents {
   }
 }
 
-/** Each entry with the version that it names, as the store has it. */
+/** Pairs each index entry with the object version that it refers to, if the store still has that version. */
 export async function* beside(
   bucket: Bucket,
   { origin, below }: Copies,
@@ -46,7 +46,7 @@ export async function* beside(
     if (entry) yield { entry, found: there?.versions.get(entry.at.version) ?? (await askFor(bucket, below, entry, context)) }
 }
 
-/** The version by itself: SeaweedFS leaves some out of its listing. */
+/** Requests a version directly, because SeaweedFS omits some versions from its listing. Returns undefined for other stores. */
 async function askFor(bucket: Bucket, below: string, { key, at }: Versioned, { signal }: DriverContext): Promise<Version | undefined> {
   if (!/seaweedfs/i.test(bucket.server)) return undefined
   const facts = await factsOfVersion({ bucket, tags: false, opaque: false, signal }, below + key, at.version)

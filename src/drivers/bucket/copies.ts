@@ -1,4 +1,7 @@
-/** Where copies of the objects are kept: a bucket with versions, of another region or store, which a point then only points into. */
+/**
+ * Locates, checks and reads the `copyTo` bucket: a versioned bucket that holds the object data, while the recovery point holds only an
+ * index of versions.
+ */
 import type { Inventory, Manifest } from '../../core/records.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
 import { type Origin, versioningOf, withBucket } from './client.ts'
@@ -6,7 +9,7 @@ import type { VersionsAt } from './versioned-contents.ts'
 
 export type Copies = Pick<VersionsAt, 'origin' | 'below'>
 
-/** What is not given is as at the source. */
+/** Returns the configured `copyTo` bucket, if any. Omitted settings default to the source settings. */
 export function copiesTo(origin: Origin): Copies | undefined {
   const { copyTo } = origin.config
   if (!copyTo) return undefined
@@ -15,7 +18,10 @@ export function copiesTo(origin: Origin): Copies | undefined {
   return { origin: { ...origin, config: { ...origin.config, ...given } }, below }
 }
 
-/** Where they are stands in the point; the keys to them in the configuration, as it is now. */
+/**
+ * Returns the `copyTo` bucket of a recovery point, if any. The location comes from the manifest, and the credentials from the current
+ * configuration.
+ */
 export function copiesOf(origin: Origin, { inventory }: Manifest): Copies | undefined {
   const facts = inventory?.['copies']
   if (!facts) return undefined

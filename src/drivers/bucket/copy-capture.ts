@@ -1,4 +1,7 @@
-/** The capture by copies: what differs is copied, what is gone gets a delete marker there, and the index names a version for every key. */
+/**
+ * Backs up into a `copyTo` bucket: copies changed objects, adds delete markers for deleted ones, and records a version for every key in the
+ * index.
+ */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { isDeepStrictEqual } from 'node:util'
@@ -23,7 +26,7 @@ import { type Row, sideBySide } from './side-by-side.ts'
 import { createTally } from './tally.ts'
 import { listVersions, type Version } from './version-listing.ts'
 
-/** At the source, in the index of the base, and at the destination now. */
+/** The state of one key in the source (`listed`), the base index (`known`) and the `copyTo` bucket (`copy`). */
 type Three = Row<{ listed: Listed; known: Versioned; copy: Version }>
 
 interface Work {
@@ -106,7 +109,7 @@ function warningsOf({ count, from, there }: Work): string[] {
   ]
 }
 
-/** Delete markers are no copies. */
+/** Yields the current version of each key, skipping keys whose current version is a delete marker. */
 async function* latest(versions: AsyncIterable<Version>): AsyncGenerator<Version> {
   for await (const version of versions) if (version.latest && !version.deleted) yield version
 }
@@ -132,7 +135,10 @@ async function take(work: Work, { key, listed, known, copy }: Three): Promise<Ve
 const isSame = (entry: Facts, { size, etag, modified }: Listed): boolean =>
   entry.size === size && entry.etag === etag && entry.modified === modified
 
-/** What a try that was killed, or a point whose index cannot be read, has copied. */
+/**
+ * True if `copy` already equals the source object. It may come from an interrupted attempt, or from a recovery point whose index is
+ * unreadable.
+ */
 async function isCopy({ reading, copies, there }: Work, facts: Facts, copy: Version): Promise<boolean> {
   if (copy.size !== facts.size || copy.etag !== facts.etag) return false
   const kept = await factsOfVersion({ ...reading, bucket: there }, copies.below + facts.key, copy.version)
@@ -179,7 +185,7 @@ async function byStore(work: Work, facts: Facts, tries = 3): Promise<Copied | un
     const written = await orGone(copyObject(copying, original, copies.below + facts.key, facts))
     return written && { written, facts }
   } catch (error) {
-    // Written anew meanwhile, in a bucket without versions.
+    // The object was overwritten in the meantime, and the source bucket has no versioning.
     if (tries <= 1 || !isOther(error)) throw error
     const now = await factsOfVersion(reading, facts.key)
     return now && byStore(work, now, tries - 1)
@@ -188,7 +194,7 @@ async function byStore(work: Work, facts: Facts, tries = 3): Promise<Copied | un
 
 const isOther = (error: unknown) => error instanceof HoldfastError && (error.cause as Error | undefined)?.name === 'PreconditionFailed'
 
-/** As it is when it is read. */
+/** Copies the current version of an object through this worker. Returns undefined if the object was deleted. */
 async function streamed(
   { origin: { config }, copies, there, reading, context: { signal } }: Work,
   key: string,

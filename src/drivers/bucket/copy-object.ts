@@ -1,4 +1,3 @@
-/** A version of an object written anew elsewhere: by the store itself, in parts where it is larger, with nothing of it passing through here. */
 import { CopyObjectCommand } from '@aws-sdk/client-s3'
 import { copyInParts, copySource } from '../../storage/s3-copy.ts'
 import type { Bucket } from './client.ts'
@@ -9,24 +8,25 @@ import { tagsOf } from './read-object.ts'
 
 export interface Copying {
   from: Bucket
-  /** Asked for it: it has to be the same store, and its keys have to open both. */
+  /** Receives the copy request. It must be in the same store as `from`, and its credentials must give access to both buckets. */
   to: Bucket
-  /** What is larger is copied in parts of this size. */
+  /** Larger objects are copied in parts of this size. */
   partBytes: number
-  /** False where nobody has asked for them yet. */
+  /** True if the given object info includes the tags. If false, a multipart copy fetches them. */
   tags: boolean
   signal: AbortSignal
-  /** Told after every part. */
+  /** Called after each part. */
   onBytes(bytes: number): void
 }
 
 export interface Original {
   key: string
   version: string | undefined
-  /** Nothing else is copied, where the version does not say so by itself. */
+  /** If set, the copy fails unless the object has this ETag. This pins the content if there is no version ID. */
   etag?: string
 }
 
+/** Copies an object version within one store. The data does not pass through this worker. */
 export async function copyObject(copying: Copying, original: Original, key: string, kept: Facts): Promise<Written> {
   const { from, to, partBytes, tags, signal, onBytes } = copying
   const CopySource = copySource(from.name, original.key, original.version)
@@ -36,7 +36,7 @@ export async function copyObject(copying: Copying, original: Original, key: stri
       ...kept,
       tags: tags ? kept.tags : await tagsOf(from, original.key, original.version, signal),
     })
-  // Its tags go with it.
+  // `CopyObject` copies the tags by default.
   const { Tagging: _, ...beside } = keptOf(to, key, kept)
   const answer = await to.call('copy', key, signal, () =>
     to.client.send(new CopyObjectCommand({ ...beside, ...which, MetadataDirective: 'REPLACE' }), { abortSignal: signal }),

@@ -1,4 +1,3 @@
-/** What a restore would change in the bucket, by two lists: the index of the point beside what the bucket has now. Reads no object. */
 import type { Difference, Looking, RestoreChoice } from '../driver.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -12,10 +11,11 @@ import { sideBySide } from './side-by-side.ts'
 
 const NAMED = 20
 
+/** Reports what a restore would change, by comparing the index with the current listing. Does not read any object. */
 export async function diff(origin: Origin, manifest: Manifest, choice: RestoreChoice, { context, source }: Looking): Promise<Difference> {
   const { config } = origin
   const { mode } = destinationOf(origin, choice)
-  // What is asked for has to be in the point: that the bucket has it is not enough.
+  // Matches are tracked separately, because a requested key must exist in the recovery point. A match in the live bucket does not count.
   const [selected, ofPoint, ofBucket] = [selectionOf(config), picksOf(choice.parts), picksOf(choice.parts)]
   const recorded = recordedSelection(manifest)
   const target = `the live bucket ${config.bucket} (only keys, sizes and ETags were compared, not metadata and tags)`
@@ -36,7 +36,10 @@ export async function diff(origin: Origin, manifest: Manifest, choice: RestoreCh
   })
 }
 
-/** A bucket that is gone is no point that is gone, which another repository might have. */
+/**
+ * Lists the live bucket. A missing bucket is reported as SOURCE_UNFIT, because NOT_FOUND would suggest that the recovery point is missing
+ * and cause a fallback to another repository.
+ */
 async function* live(bucket: Bucket, prefix: string, context: Looking['context']): AsyncGenerator<Listed> {
   try {
     yield* list(bucket, { prefix }, context)
@@ -55,5 +58,5 @@ function changeOf(entry: Facts | undefined, listed: Listed | undefined): Change 
   return entry.etag === listed.etag ? { change: 'same' } : { change: 'changed', why: 'another ETag' }
 }
 
-/** A key may hold what a terminal would obey. */
+/** Quotes a key that contains control characters, which a terminal would interpret. */
 const shown = (key: string): string => (/\p{Cc}/u.test(key) ? JSON.stringify(key) : key)

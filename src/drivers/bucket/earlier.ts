@@ -1,7 +1,3 @@
-/**
- * What a try has stored whole, for the next one of the same run: for each pack a checkpoint that names it, the list of its
- * objects, and the checkpoint before. Packs are filled in the order of the keys, so the lists one after the other are too.
- */
 import { buffer } from 'node:stream/consumers'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
@@ -9,6 +5,10 @@ import type { ArtifactSink, ArtifactSource, CaptureRequest } from '../driver.ts'
 import { entriesOf, lineOf, type Packed } from './entries.ts'
 import { openPart, type PartWriter } from './part-writer.ts'
 
+/**
+ * Written after each completed pack, so that the next attempt of the same backup can reuse it. Packs are filled in key order, so the
+ * concatenated `entries` of all checkpoints are in key order too.
+ */
 interface Checkpoint {
   pack: Artifact
   entries: Artifact
@@ -20,7 +20,10 @@ export interface Earlier {
   entries: AsyncGenerator<Packed>
 }
 
-/** Nothing where it cannot be read: on a worker without an identity, or where somebody has removed it. Then all is packed anew. */
+/**
+ * Returns the packs that earlier attempts completed. The result is empty if the checkpoints are missing or corrupt, or if the worker has no
+ * age identity. In that case all objects are packed again.
+ */
 export async function earlierTry({ kept }: Pick<CaptureRequest, 'kept'>): Promise<Earlier> {
   const found = kept ? await checkpointsOf(kept.source, kept.checkpoint).catch(unlessUnreadable) : []
   return { packs: found.map(({ pack }) => pack), entries: entriesIn(kept?.source, found) }
@@ -47,12 +50,12 @@ async function* entriesIn(source: ArtifactSource | undefined, found: Checkpoint[
 
 export interface Keeper {
   add(entry: Packed): Promise<void>
-  /** The pack of what was added is stored. */
+  /** Writes the checkpoint for the added entries. Call it after their pack is stored. */
   close(pack: Artifact): Promise<void>
   abandon(why: unknown): Promise<void>
 }
 
-/** Does nothing where nobody would come back for it. */
+/** Creates a checkpoint writer, which does nothing if the request has no `keep` callback. */
 export function createKeeper(sink: ArtifactSink, { kept, keep }: Pick<CaptureRequest, 'kept' | 'keep'>): Keeper {
   let previous = kept?.checkpoint
   let open: PartWriter | undefined

@@ -1,16 +1,16 @@
-/** What the index of a point says of each object: a line of JSON for each, in the order in which stores list their keys. */
+/** Reads, totals and joins the index of a bucket recovery point, which has one JSON line per object in S3 listing order. */
 import type { Readable } from 'node:stream'
 import { createInterface } from 'node:readline'
 import { HoldfastError } from '../../core/errors.ts'
 
-/** As the store keeps it for whoever asks for the object. */
+/** The attributes that the store keeps with an object's data. */
 export interface Kept {
   headers: Record<string, string>
   metadata: Record<string, string>
   tags: Record<string, string>
 }
 
-/** An object as a store says it is. */
+/** An object as reported by the store. */
 export interface Facts extends Kept {
   key: string
   size: number
@@ -20,32 +20,32 @@ export interface Facts extends Kept {
 }
 
 export interface Packed extends Facts {
-  /** Name of the artifact that has its bytes, and where they begin there. */
+  /** Name of the pack artifact that contains the object's data, starting at byte `offset`. */
   pack: string
   offset: number
   blake3: string
 }
 
-/** Its bytes are a version in a bucket. */
+/** An object whose data is a version in the `copyTo` bucket. */
 export interface Versioned extends Facts {
   at: { version: string; etag: string }
-  /** Where they passed through Holdfast. */
+  /** Set only if the data was copied through the worker. */
   blake3?: string
 }
 
 export type Entry = Packed | Versioned
 
-/** Stores list by the bytes of UTF-8, JavaScript compares by UTF-16. */
+/** Compares keys by their UTF-8 bytes, as S3 does. JavaScript's string comparison uses UTF-16 and sorts differently. */
 export function compareKeys(one: string, other: string): number {
   return one === other ? 0 : Buffer.compare(Buffer.from(one), Buffer.from(other))
 }
 
 export const lineOf = (entry: Facts): string => `${JSON.stringify(entry)}\n`
 
-/** Of the kind that its point has. */
+/** Parses an index stream. The entries are not validated against `T`. */
 export async function* entriesOf<T extends Facts = Entry>(stream: Readable): AsyncGenerator<T> {
   const lines = createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })
-  // Readline does not pass on what went wrong with its input.
+  // `readline` does not forward errors of its input stream.
   const broken = new Promise<never>((_, reject) => stream.once('error', reject))
   broken.catch(() => {})
   const next = lines[Symbol.asyncIterator]()

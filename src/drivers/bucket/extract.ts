@@ -1,4 +1,4 @@
-/** Objects out of their packs: each pack is read once, from its beginning, and each object compared with its digest. */
+/** Extracts objects from packs. Each pack is read once, sequentially, and each object is checked against its digest. */
 import { appendFile, mkdir, rm } from 'node:fs/promises'
 import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
@@ -14,12 +14,12 @@ import { damaged, fetchIndex, type Point } from './indexed.ts'
 import { createPool } from './pool.ts'
 import { putObject } from './put-object.ts'
 
-/** Taken whole into memory, several at once. */
+/** Objects up to this size are buffered in memory and processed concurrently. */
 const SMALL = 1024 * 1024
 const WIDTH = 8
 const GATHERED = 4 * 1024 * 1024
 
-/** What a point has in packs of its own and of those before it. */
+/** Returns the object source for a recovery point that is stored in packs, including packs reused from earlier recovery points. */
 export function packedContents(point: Point): Contents {
   return {
     fetchIndex: (path) => fetchIndex(point, path),
@@ -35,7 +35,7 @@ export function packedContents(point: Point): Contents {
   }
 }
 
-/** The entries come in the order of the index. `work` is a folder for lists, which is removed again. */
+/** Passes each object to `put`. `entries` must be in index order. `workDir` holds temporary lists and is removed afterwards. */
 async function extract(point: Point, work: string, entries: AsyncIterable<Entry>, put: Put): Promise<void> {
   try {
     await splitByPack(point.manifest, entries, work)
@@ -58,7 +58,10 @@ function exists(stream: ReturnType<typeof createReadStream>): Promise<boolean> {
   })
 }
 
-/** An incremental point's index goes to and fro between packs; in each of them its keys are in order. */
+/**
+ * Writes one list of entries per pack. The index of an incremental backup alternates between packs, but the entries of each pack are in
+ * offset order.
+ */
 async function splitByPack(manifest: Manifest, entries: AsyncIterable<Entry>, work: string): Promise<void> {
   await rm(work, { recursive: true, force: true })
   await mkdir(work, { recursive: true, mode: 0o700 })
@@ -99,7 +102,7 @@ async function unpack({ context, manifest }: Point, pack: PackReader, wanted: As
       bytes += entry.size
       context.onProgress({ phase: pack.name, parts: objects, bytes })
     }
-    // To its end: then all of what is stored was compared.
+    // Read to the end, so that the integrity check of the whole artifact completes.
     await pack.drain()
   } finally {
     pack.close()

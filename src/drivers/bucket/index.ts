@@ -1,4 +1,4 @@
-/** An object bucket: an index of every key, and packs of the objects that no earlier point has. */
+/** The driver for S3-compatible buckets. A recovery point has an index of all keys, and stores only the objects that its base lacks. */
 import { removeOwnFolder } from '../common/own-folder.ts'
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'

@@ -1,4 +1,3 @@
-/** The index of a point, which every kind of point has. */
 import { createReadStream } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import type { Readable } from 'node:stream'

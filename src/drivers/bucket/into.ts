@@ -1,4 +1,7 @@
-/** Where a restore over a bucket writes: the bucket itself, another one of the same store, or below a prefix of either. */
+/**
+ * Resolves and validates the destination of a restore into a bucket: the source bucket or another one in the same store, with an optional
+ * prefix.
+ */
 import { HoldfastError } from '../../core/errors.ts'
 import type { RestoreChoice } from '../driver.ts'
 import type { Origin } from './client.ts'
@@ -6,17 +9,18 @@ import type { Entry } from './entries.ts'
 
 export interface Destination {
   origin: Origin
-  /** Before every key. */
+  /** Prefix that is added to every key. */
   below: string
   mode: NonNullable<RestoreChoice['mode']>
 }
 
-/** What S3 takes. */
+/** The S3 limit. */
 const LONGEST_KEY = 1024
 
-/** `bucket` or `bucket/prefix/`: no bucket has a "/" in its name. */
+/** Parses `into` as `bucket` or `bucket/prefix/`, and applies the default mode. Bucket names cannot contain a slash. */
 export function destinationOf(origin: Origin, { into, mode, parts }: RestoreChoice): Destination {
-  // Chosen objects go beside what is there; all of them in the place of it. Elsewhere no safety backup has what they would replace.
+  // A partial restore keeps the other objects, and a full restore deletes them. Another destination must be empty by default, because the
+  // safety backup does not cover it.
   const usual = into !== undefined ? 'empty' : parts ? 'upsert' : 'replace'
   const [name = '', ...rest] = (into ?? origin.config.bucket).split('/')
   if (name.length < 3)
@@ -31,7 +35,10 @@ export function destinationOf(origin: Origin, { into, mode, parts }: RestoreChoi
   }
 }
 
-/** What a confirmation names: elsewhere too, unless nothing can be replaced there. */
+/**
+ * Returns the location whose fingerprint the operator must confirm. This is the destination, except in mode `empty`, which replaces nothing
+ * and uses the source bucket.
+ */
 export function targetOf(origin: Origin, choice: RestoreChoice): Pick<Destination, 'origin' | 'below'> {
   const { origin: there, below, mode } = destinationOf(origin, choice)
   return choice.into === undefined || mode === 'empty' ? { origin, below: '' } : { origin: there, below }

@@ -1,4 +1,4 @@
-/** The current objects of a bucket in the order of their keys, page by page: delete markers are no objects and not among them. */
+/** Lists the objects and object versions of a bucket in key order, with workarounds for SeaweedFS. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
 import type { Bucket } from './client.ts'
@@ -8,12 +8,13 @@ import { byFolder } from './seaweedfs.ts'
 
 export { keyOf, type Listed, plainTag } from './pages.ts'
 
-/** Keys are those after `below`. */
+/** Selects the keys that start with `below + prefix`. Listings return them without `below`. */
 export interface Place {
   below?: string
   prefix: string
 }
 
+/** Yields the current objects in key order. Keys whose current version is a delete marker are not included. */
 export async function* list(bucket: Bucket, { below = '', prefix }: Place, context: DriverContext): AsyncGenerator<Listed> {
   let before: string | undefined
   let parts = 0
@@ -28,7 +29,7 @@ export async function* list(bucket: Bucket, { below = '', prefix }: Place, conte
   }
 }
 
-/** The store says who it is in its first answer. */
+/** Switches to the SeaweedFS workaround if the first response identifies the store as SeaweedFS. */
 async function* pagesIn(bucket: Bucket, prefix: string, context: DriverContext): AsyncGenerator<Listed[]> {
   for await (const page of pagesOf(bucket, { prefix }, context)) {
     if (/seaweedfs/i.test(bucket.server)) return yield* byFolder(bucket, prefix, context, page)
@@ -36,7 +37,10 @@ async function* pagesIn(bucket: Bucket, prefix: string, context: DriverContext):
   }
 }
 
-/** Everything that compares a listing with an index stands on it: what is out of order would count as deleted. */
+/**
+ * Throws SOURCE_UNFIT if keys are not in byte order. Every comparison of a listing with an index relies on this order, and would treat a
+ * misplaced key as deleted.
+ */
 export function requireOrder(bucket: Bucket, before: string | undefined, key: string): void {
   if (before === undefined || compareKeys(before, key) < 0) return
   throw new HoldfastError(

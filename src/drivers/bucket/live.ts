@@ -1,4 +1,7 @@
-/** A restore over the bucket: the whole point is read first, then what differs is written, and last what is too many is deleted. */
+/**
+ * Restores a bucket in place, or previews the changes. The restore checks the selected objects first, then writes the changed objects, and
+ * finally deletes surplus keys.
+ */
 import { join } from 'node:path'
 import { recordedSelection } from './selection.ts'
 import { HoldfastError } from '../../core/errors.ts'
@@ -75,7 +78,10 @@ export function createLive(origin: Origin): LiveRestore {
   }
 }
 
-/** A bucket has no second name to swap with: damage has to be found before the first object is written. */
+/**
+ * Checks that all selected objects can be restored. A bucket cannot be staged and renamed, so corruption must be detected before the first
+ * write.
+ */
 async function readThrough(origin: Origin, contents: Contents, { dir, choice }: { dir: string; choice: RestoreChoice }): Promise<void> {
   await makeOwnFolder(dir)
   await contents.fetchIndex(indexIn(dir))

@@ -1,4 +1,4 @@
-/** Objects one after the other in artifacts of about the same size; the index says where each begins. */
+/** Concatenates objects into packs (artifacts of roughly equal size), with a checkpoint after each pack so that a retry can resume. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Artifact } from '../../core/records.ts'
 import type { ArtifactSink } from '../driver.ts'
@@ -8,7 +8,7 @@ import { openPart, type PartWriter } from './part-writer.ts'
 import { compared, type OpenObject } from './read-object.ts'
 
 export interface Packs {
-  /** The artifacts that are complete; after `end`, all of them. */
+  /** The completed packs. After `end`, this includes the last one. */
   artifacts: Artifact[]
   add(object: OpenObject): Promise<Packed>
   end(): Promise<void>
@@ -16,10 +16,10 @@ export interface Packs {
 }
 
 export interface PacksOptions {
-  /** Of the point: names hold it, because later points take packs over beside their own. */
+  /** ID of the recovery point. It is part of each pack name, because later recovery points list reused packs along with their own. */
   id: string
   packBytes: number
-  /** So many packs have names already. */
+  /** Number of packs from earlier attempts. Numbering continues after it. */
   before: number
   keeper: Keeper
 }
@@ -39,7 +39,7 @@ export function createPacks(sink: ArtifactSink, { id, packBytes, before, keeper 
   return {
     artifacts,
     async add(object) {
-      // A large one has a pack by itself, and so comes out by itself.
+      // An object larger than `packBytes` gets its own pack, so it can be restored without reading other objects.
       if (open && open.bytes > 0 && open.bytes + object.facts.size > packBytes) await close()
       if (!open) {
         number += 1

@@ -1,4 +1,3 @@
-/** The pages in which a store lists its objects, as it gives them. */
 import { ListObjectsV2Command } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
 import type { Bucket } from './client.ts'
@@ -12,11 +11,12 @@ export interface Listed {
 
 export interface Page {
   objects: Listed[]
-  /** Prefixes up to the next "/", where only these are asked for. */
+  /** Common prefixes up to the next slash. Empty unless the request has a delimiter. */
   folders: string[]
   isLast: boolean
 }
 
+/** Yields the pages of a `ListObjectsV2` listing in the order that the store returns them. */
 export async function* pagesOf(
   { call, client, name }: Bucket,
   { prefix, delimiter }: { prefix: string; delimiter?: '/' },
@@ -29,7 +29,7 @@ export async function* pagesOf(
         new ListObjectsV2Command({
           Bucket: name,
           Prefix: prefix,
-          // XML has no way to write some characters that keys may have.
+          // Keys may contain characters that XML cannot represent.
           EncodingType: 'url',
           ...(delimiter && { Delimiter: delimiter }),
           ...(token !== undefined && { ContinuationToken: token }),
@@ -49,7 +49,7 @@ export async function* pagesOf(
   } while (token !== undefined)
 }
 
-/** As it is, whatever the answer writes for it. */
+/** Decodes a key if the response is URL-encoded. */
 export const keyOf = ({ EncodingType }: { EncodingType?: string | undefined }, key: string): string =>
   EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
 

@@ -1,13 +1,13 @@
-/** An artifact that is written piece by piece, while its upload goes on. */
 import { PassThrough } from 'node:stream'
 import type { Artifact } from '../../core/records.ts'
 import type { ArtifactSink } from '../driver.ts'
 
+/** Writes an artifact incrementally while it is being uploaded. */
 export interface PartWriter {
-  /** Resolves when there is room for more; throws what the upload failed with. */
+  /** Resolves when the upload can accept more data. Rejects with the upload's error if it failed. */
   write(bytes: Buffer): Promise<void>
   end(): Promise<Artifact>
-  /** Nothing of it is stored. Resolves once the upload has ended. */
+  /** Aborts the upload without storing the artifact. Resolves when the upload has ended. */
   abandon(why: unknown): Promise<void>
 }
 

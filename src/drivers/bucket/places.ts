@@ -1,22 +1,22 @@
-/**
- * Where the object of a key is in a folder: readable, never outside of it, and never twice the same. Folders end in "%",
- * so that `a` and `a/b` are both there; what a file system does not take is written as %XX.
- */
 import { join } from 'node:path'
 
 export const indexIn = (dir: string): string => join(dir, 'index.ndjson')
 export const objectsIn = (dir: string): string => join(dir, 'objects')
 
-/** Bytes of a name; a file system takes 255. */
+/** Longer names are split into nested directories. File systems allow 255 bytes per name. */
 const LONGEST = 200
 
+/**
+ * Maps an object key to a readable relative path that is unique and cannot escape its directory. Directory names end in `%`, so that the
+ * keys `a` and `a/b` can coexist. Unsafe bytes are encoded as `%XX`.
+ */
 export function pathOf(key: string): string {
   return key
     .split('/')
     .map((segment, at, all) => {
       const pieces = piecesOf(nameOf(segment))
       const last = at === all.length - 1
-      // A piece that goes on in the next one is another folder than a segment that ends there.
+      // The suffix `%~` distinguishes a split segment from a segment that ends here.
       return pieces.map((piece, index) => (index < pieces.length - 1 ? `${piece}%~` : last ? piece : `${piece}%`)).join('/')
     })
     .join('/')

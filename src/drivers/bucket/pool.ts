@@ -1,9 +1,9 @@
-/** A few things at once; the first that fails is what the next call, or the end, throws. */
+/** Runs tasks with a concurrency limit. The first failure is thrown by the next call to `run` or `end`. */
 
 export interface Pool {
-  /** Resolves when it has begun. */
+  /** Waits for a free slot, and resolves when the task has started. */
   run(work: () => Promise<void>): Promise<void>
-  /** Resolves when all of it has ended. */
+  /** Resolves when all tasks have finished. */
   end(): Promise<void>
 }
 

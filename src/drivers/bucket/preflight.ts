@@ -1,4 +1,4 @@
-/** What the bucket looks like before a capture: by a few calls that change nothing. */
+/** Read-only checks before a bucket backup: access, size estimate, versioning, and the store's own replication. */
 import { HeadBucketCommand } from '@aws-sdk/client-s3'
 import type { DriverContext, Preflight } from '../driver.ts'
 import { type Origin, versioningOf, withBucket } from './client.ts'
@@ -7,7 +7,7 @@ import { list } from './listing.ts'
 import { createNewest, replicationFindings } from './replication.ts'
 import { selectionOf } from './selection.ts'
 
-/** So many keys are looked at for the estimate: all of millions would be listed twice. */
+/** The size estimate stops after this many keys, so that a large bucket is not listed twice. */
 const LOOKED_AT = 20_000
 
 export async function preflight(origin: Origin, context: DriverContext): Promise<Preflight> {

@@ -1,4 +1,3 @@
-/** What differs from the point is written, what the point does not have is deleted; repeated, it finds less and less to do. */
 import { appendFile, writeFile } from 'node:fs/promises'
 import { createReadStream } from 'node:fs'
 import { createInterface } from 'node:readline'
@@ -25,12 +24,16 @@ interface Work {
   bucket: Bucket
   context: DriverContext
   dir: string
-  /** Of the point and of the bucket. */
+  /** Selects the keys to process, both in the recovery point and in the bucket. */
   takes: Takes
   /** The selection at the time of the backup. Live keys outside it are not deleted. */
   recorded: Takes
 }
 
+/**
+ * Writes the objects that differ from the recovery point and, in mode `replace`, deletes surplus keys. Idempotent: a retry handles only the
+ * remaining differences.
+ */
 export async function putBack(
   origin: Origin,
   contents: Contents,
@@ -61,7 +64,10 @@ function keptNote({ into }: RestoreChoice, versioned: boolean): string {
   return `objects that were replaced or deleted ${kept}`
 }
 
-/** Before anything is read: afterwards, what an earlier try of the restore wrote is there too. */
+/**
+ * In mode `empty`, throws SOURCE_UNFIT if the destination has a selected key. Must run before the restore starts, because an attempt leaves
+ * its own objects in the destination.
+ */
 export async function requireEmpty(origin: Origin, choice: RestoreChoice, context: DriverContext): Promise<void> {
   const { below, mode, origin: there } = destinationOf(origin, choice)
   if (mode !== 'empty') return
@@ -78,14 +84,14 @@ const notEmpty = ({ title }: Bucket, key: string) =>
     next: 'add --mode upsert or --mode replace, or choose another place with --into',
   })
 
-/** The index beside the listing. */
+/** Joins the index with the listing of the destination. */
 async function* pairs({ to, bucket, context, dir, takes, recorded }: Work) {
   const place = { below: to.below, prefix: to.origin.config.prefix }
   const rows = sideBySide({ entry: entriesIn(indexIn(dir)), listed: list(bucket, place, context) })
   for await (const row of rows) if (takes(row.key) && (row.entry || recorded(row.key))) yield row
 }
 
-/** What has to be written; keys that only the bucket has go to the list of what is too many. */
+/** Yields the entries that must be written. Appends keys that exist only in the bucket to the file `surplus`. */
 async function* differing(work: Work, surplus: string): AsyncGenerator<Entry> {
   for await (const { entry, listed } of pairs(work)) {
     if (work.to.mode === 'empty' && listed && listed.size !== entry?.size) throw notEmpty(work.bucket, work.to.below + listed.key)
@@ -94,7 +100,7 @@ async function* differing(work: Work, surplus: string): AsyncGenerator<Entry> {
   }
 }
 
-/** Also what is kept beside the bytes. */
+/** Compares size, ETag, headers, metadata and, if the source backs them up, tags. */
 async function isSame({ to, bucket, context }: Work, entry: Entry, { size, etag }: Listed): Promise<boolean> {
   if (entry.size !== size || entry.etag !== etag) return false
   const { headers, metadata, tags } = entry
@@ -104,7 +110,7 @@ async function isSame({ to, bucket, context }: Work, entry: Entry, { size, etag 
   return isDeepStrictEqual([headers, metadata, tags], [now?.headers, now?.metadata, to.origin.config.tags ? now?.tags : tags])
 }
 
-/** In a bucket with versions each gets a delete marker. */
+/** Deletes the keys listed in the file `surplus`. In a versioned bucket this adds delete markers. */
 async function remove({ to, bucket, context }: Work, surplus: string): Promise<void> {
   const { signal, onProgress } = context
   const pool = createPool(to.origin.config.concurrency)
@@ -125,7 +131,7 @@ async function remove({ to, bucket, context }: Work, surplus: string): Promise<v
   }
 }
 
-/** A last look, by what the listing says. */
+/** Lists the destination again, and throws VERIFY_FAILED if keys or sizes differ from the index. */
 async function requireThere(work: Work): Promise<void> {
   for await (const { entry, listed } of pairs(work)) {
     const why = !listed

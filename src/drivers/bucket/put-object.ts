@@ -1,4 +1,4 @@
-/** One object written with all that was kept beside it: in one request, or in parts where it is larger. */
+/** Uploads an object or copies it on the server, with its headers, metadata and tags. Large objects use a multipart upload. */
 import { buffer } from 'node:stream/consumers'
 import {
   AbortMultipartUploadCommand,
@@ -19,7 +19,7 @@ export interface Writing {
   signal: AbortSignal
 }
 
-/** What the store made of it. */
+/** The ETag and version ID that the store assigned. */
 export interface Written {
   etag: string
   version: string | undefined
@@ -78,7 +78,7 @@ async function putParts({ bucket, partBytes, signal }: Writing, key: string, ent
     )
     return { etag: plainTag(ETag), version: VersionId }
   } catch (error) {
-    // Parts of an upload that nobody completes cost their room for ever.
+    // The parts of an incomplete upload occupy storage until the upload is aborted.
     await client.send(new AbortMultipartUploadCommand(at)).catch(() => {})
     throw error
   }

@@ -1,4 +1,4 @@
-/** One object with all that is kept beside it; a body that breaks off goes on where it was, of the same object only. */
+/** Reads an object with its headers, metadata and tags. An interrupted download resumes at the same offset of the same version. */
 import { createHash } from 'node:crypto'
 import type { Readable } from 'node:stream'
 import {
@@ -16,7 +16,7 @@ import { plainTag } from './pages.ts'
 
 export interface OpenObject {
   facts: Facts
-  /** The MD5 that the bytes have to have, where the store says it. */
+  /** The expected MD5 of the body, if the ETag provides one. */
   md5: string | undefined
   body: AsyncIterable<Buffer>
 }
@@ -24,7 +24,7 @@ export interface OpenObject {
 export interface Reading {
   bucket: Bucket
   tags: boolean
-  /** ETags that look like an MD5 are none. */
+  /** If true, ETags are not treated as MD5 sums, even if they have that format. */
   opaque: boolean
   signal: AbortSignal
 }
@@ -36,7 +36,7 @@ export const readingOf = ({ tags, etags }: BucketSourceConfig, bucket: Bucket, s
   signal,
 })
 
-/** The current version, or that one; undefined where it is not there any more. */
+/** Opens the given version, or the current one by default. Returns undefined if it no longer exists. */
 export async function openObject(reading: Reading, key: string, version?: string): Promise<OpenObject | undefined> {
   const { bucket, tags, opaque, signal } = reading
   const answer = await get(bucket, key, signal, { ...(version !== undefined && { VersionId: version }) })
@@ -56,7 +56,7 @@ async function get(bucket: Bucket, key: string, signal: AbortSignal, which: Whic
   )
 }
 
-/** What is kept beside the bytes of a version. */
+/** Returns the size, ETag and attributes of a version without reading its body, or undefined if it does not exist. */
 export async function factsOfVersion({ bucket, tags, signal }: Reading, key: string, version?: string): Promise<Facts | undefined> {
   const which = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
   const answer = await orGone(
@@ -66,7 +66,7 @@ export async function factsOfVersion({ bucket, tags, signal }: Reading, key: str
   return { ...factsOf(key, answer), tags: tags ? await tagsOf(bucket, key, version, signal) : {} }
 }
 
-/** Ends with an error where the bytes are not those that the store says. */
+/** Yields the body. Throws INTEGRITY after the last chunk if the body does not match the MD5 from the ETag. */
 export async function* compared({ facts: { key }, md5, body }: OpenObject): AsyncGenerator<Buffer> {
   const hash = md5 === undefined ? undefined : createHash('md5')
   for await (const chunk of body) {
@@ -82,7 +82,7 @@ export async function* compared({ facts: { key }, md5, body }: OpenObject): Asyn
     })
 }
 
-/** A bucket that is gone is no object that is gone: its error says so. */
+/** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
 export async function orGone<T>(answer: Promise<T>): Promise<T | undefined> {
   try {
     return await answer
@@ -134,7 +134,7 @@ export async function tagsOf(
   return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
 
-/** With a key of a key service, and of an object written in parts, it is something else. */
+/** Returns the ETag if it is an MD5 sum. It is not one for SSE-KMS, SSE-C or multipart uploads. */
 function md5Of({ ETag = '', ServerSideEncryption, SSECustomerAlgorithm }: GetObjectCommandOutput): string | undefined {
   const etag = plainTag(ETag)
   const plain = SSECustomerAlgorithm === undefined && (ServerSideEncryption === undefined || ServerSideEncryption === 'AES256')

@@ -1,4 +1,3 @@
-/** Whether the store's own replication is configured, and keeps up: the newest objects that should be at its destination are looked for. */
 import { GetBucketReplicationCommand, HeadObjectCommand } from '@aws-sdk/client-s3'
 import { seconds } from '../../core/duration.ts'
 import { messageOf } from '../../core/errors.ts'
@@ -11,7 +10,7 @@ import { orGone } from './read-object.ts'
 type Findings = Preflight['findings']
 const SAMPLED = 20
 
-/** The newest of those that are old enough to have been replicated. */
+/** Collects the newest objects that are old enough to have been replicated. */
 export function createNewest({ replication }: BucketSourceConfig) {
   const until = replication ? new Date(Date.now() - seconds(replication.within) * 1000).toISOString() : ''
   let objects: Listed[] = []
@@ -29,6 +28,7 @@ export function createNewest({ replication }: BucketSourceConfig) {
 
 const newestOf = (objects: Listed[]): Listed[] => objects.sort((a, b) => (a.modified < b.modified ? 1 : -1)).slice(0, SAMPLED)
 
+/** Checks that the store's own replication has an enabled rule, and that the sampled objects have reached its destination. */
 export async function replicationFindings(origin: Origin, bucket: Bucket, sample: Listed[], signal: AbortSignal): Promise<Findings> {
   const { replication } = origin.config
   if (!replication) return []
@@ -65,7 +65,10 @@ async function rulesTo(bucket: Bucket, to: string, signal: AbortSignal): Promise
   return rules.filter(({ Status, Destination }) => Status === 'Enabled' && Destination?.Bucket?.endsWith(`:::${to}`)).length
 }
 
-/** By size: an ETag may be another one at the destination. */
+/**
+ * Returns the sampled keys that are missing at the destination or differ in size. ETags are not compared, because replication may change
+ * them.
+ */
 function missing(destination: Origin, sample: Listed[], signal: AbortSignal): Promise<string[]> {
   return withBucket(destination, async (bucket) => {
     const late: string[] = []

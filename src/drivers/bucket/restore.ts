@@ -1,4 +1,4 @@
-/** A point in a folder of its own: its index, and a file for each object. */
+/** Restores a bucket recovery point to a local directory, as an index and one file per object, and defines that directory's layout. */
 import { createWriteStream } from 'node:fs'
 import { appendFile, mkdir, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -19,7 +19,7 @@ import { type Picks, picksOf } from './selection.ts'
 
 interface Beside {
   dir: string
-  /** False for a proof, which looks at copies where they are. */
+  /** False for a verification, which checks objects in a `copyTo` bucket without downloading them to disk. */
   promote: boolean
   choice?: RestoreChoice
 }
@@ -63,7 +63,7 @@ async function fill(contents: Contents, dir: string, { parts }: RestoreChoice): 
   const picks = picksOf(parts)
   const bytes = await requireSpace(dir, whole, picks)
   await mkdir(objectsIn(dir), { mode: 0o700 })
-  /** Kept beside the objects: their metadata and tags are nowhere else. */
+  /** Also writes the selected entries to the local index, which is the only record of their metadata and tags. */
   async function* chosen(): AsyncGenerator<Entry> {
     const lines: string[] = []
     const flush = () => appendFile(indexIn(dir), lines.splice(0).join(''))
@@ -84,7 +84,7 @@ async function writeObject(path: string, body: AsyncIterable<Buffer>): Promise<v
   await pipeline(body, createWriteStream(path, { flags: 'wx', mode: 0o600 }))
 }
 
-/** Resolves to how many bytes are wanted. */
+/** Returns the total size of the selected objects in bytes. Throws SPACE_SHORT if they do not fit. */
 async function requireSpace(dir: string, index: string, picks: Picks): Promise<number> {
   let [files, bytes] = [0, 0]
   for await (const { key, size } of entriesIn(index)) if (picks.takes(key)) [files, bytes] = [files + 1, bytes + size]

@@ -1,7 +1,3 @@
-/**
- * SeaweedFS keeps keys as files in folders, and lists them in that order: `q/a` before `q-x`. It may leave out a key that others
- * begin with, like `q`. So each folder is listed by itself, put into order here, and asked for such keys.
- */
 import type { Readable } from 'node:stream'
 import { GetObjectCommand } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
@@ -10,10 +6,18 @@ import { compareKeys } from './entries.ts'
 import { type Listed, type Page, pagesOf, plainTag } from './pages.ts'
 import { orGone } from './read-object.ts'
 
-/** A page of that many keys may be followed by others, whatever it says. */
+/** SeaweedFS may have more keys after a page of this size, even if it marks the page as the last one. */
 const FULL = 1000
 
-/** All below the prefix, of which the first page is there already. A folder has to fit into memory, but not what is below it. */
+/**
+ * Lists a SeaweedFS bucket in byte order.
+ *
+ * SeaweedFS stores keys as files in directories and lists them in directory order: `q/a` before `q-x`. It may also omit a key that is a
+ * prefix of other keys, such as `q`. So each directory is listed separately, sorted here, and probed for omitted keys. Memory use depends
+ * on the size of each directory, not of the whole subtree.
+ *
+ * @param first - The first page of the listing, if the caller has already fetched it.
+ */
 export async function* byFolder(bucket: Bucket, prefix: string, context: DriverContext, first?: Page): AsyncGenerator<Listed[]> {
   const page: Page | undefined = first ?? (await pagesOf(bucket, { prefix }, context).next()).value
   if (!page) return
@@ -43,7 +47,8 @@ async function folderOf(bucket: Bucket, prefix: string, context: DriverContext):
   for await (const page of pagesOf(bucket, { prefix, delimiter: '/' }, context)) {
     for (const one of page.objects) objects.set(one.key, one)
     for (const one of page.folders) folders.add(one)
-    // What stands after such a beginning sorts before the name under which the versions of a key are kept.
+    // At a page boundary, also probe the prefixes of the last key that end before a character from space to slash. Such a key can sort
+    // before the name under which SeaweedFS stores the versions of that prefix.
     const last = inOrder([...page.objects, ...page.folders.map((key) => ({ key }))]).at(-1)
     if (!page.isLast && last) names.push(...beginningsOf(last.key, prefix, /[ -/]/g))
   }
@@ -51,7 +56,7 @@ async function folderOf(bucket: Bucket, prefix: string, context: DriverContext):
   return { objects: await withForgotten(bucket, [...objects.values()], names, context), folders: [...folders] }
 }
 
-/** Of `a/b.c` at each "/" this is `a`. */
+/** Returns the prefixes of `key` that end before each match of `separator`. For `a/b.c` and a slash, the result is `['a']`. */
 function beginningsOf(key: string, prefix: string, at: RegExp): string[] {
   const ends = [...key.slice(prefix.length).matchAll(at)].map(({ index }) => prefix.length + index)
   return ends.filter((end) => end > prefix.length).map((end) => key.slice(0, end))
@@ -59,7 +64,7 @@ function beginningsOf(key: string, prefix: string, at: RegExp): string[] {
 
 const AT_ONCE = 8
 
-/** The objects, and those of the names that are there without being among them. */
+/** Returns `objects`, plus the keys in `names` that exist but were not listed. */
 async function withForgotten(
   bucket: Bucket,
   objects: readonly Listed[],
@@ -78,7 +83,7 @@ async function withForgotten(
   return [...objects, ...forgotten]
 }
 
-/** By reading it: some versions deny by HEAD that it is there. What has no ETag is a folder. */
+/** Uses GET, because some SeaweedFS versions answer HEAD with "not found" for these keys. A response without an ETag is a directory. */
 async function lookAt({ call, client, name }: Bucket, key: string, { signal }: DriverContext): Promise<Listed | undefined> {
   const found = await orGone(
     call('look at', key, signal, () => client.send(new GetObjectCommand({ Bucket: name, Key: key }), { abortSignal: signal })),
@@ -91,7 +96,7 @@ async function lookAt({ call, client, name }: Bucket, key: string, { signal }: D
 
 const inOrder = <T extends { key: string }>(keyed: readonly T[]): T[] => [...keyed].sort((one, other) => compareKeys(one.key, other.key))
 
-/** For people, where the store left something out of its listing. */
+/** Returns a warning if the store omitted objects from its listing. */
 export const forgottenWarning = ({ title, forgotten: { count, first } }: Bucket): string[] =>
   count === 0
     ? []

@@ -1,11 +1,11 @@
-/** Which keys are meant: by themselves, by a prefix that ends in "/", or by a glob. */
+/** Selects object keys for a backup or restore by exact key, by prefix (ending in a slash) or by glob. */
 import picomatch from 'picomatch'
 import { excludedBy, type Omissions } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { BucketSourceConfig } from './config.ts'
 
-// Keys may have lines and leading dots.
+// Keys may contain newlines and leading dots.
 const OPTIONS = { dot: true, flags: 's', nonegate: true } as const
 
 export type Takes = (key: string) => boolean
@@ -45,7 +45,7 @@ export function recordingSelection(config: Settings, omissions: Omissions): Take
   }
 }
 
-/** What the source selects, and of that what the parts mean. */
+/** Returns a filter for keys that both the source configuration and the requested `parts` select. */
 export function takesOf(config: BucketSourceConfig, parts: readonly string[] | undefined): Takes {
   const [selected, picks] = [selectionOf(config), picksOf(parts)]
   return (key) => selected(key) && picks.takes(key)
@@ -54,7 +54,7 @@ export function takesOf(config: BucketSourceConfig, parts: readonly string[] | u
 export interface Picks {
   takes: Takes
   whole: boolean
-  /** Throws NOT_FOUND where something that was asked for was not met. */
+  /** Throws NOT_FOUND if a requested pattern matched none of the keys passed to `takes`. */
   requireAll(): void
 }
 

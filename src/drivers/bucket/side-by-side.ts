@@ -1,4 +1,3 @@
-/** Several streams that are in the order of their keys: what each of them has of a key, key by key, none of it held in memory. */
 import { compareKeys } from './entries.ts'
 
 interface Keyed {
@@ -6,6 +5,7 @@ interface Keyed {
 }
 export type Row<T extends Record<string, Keyed>> = Keyed & Partial<T>
 
+/** Full outer join of streams that are sorted by key, in constant memory. Each row has the item of every stream that contains its key. */
 export async function* sideBySide<T extends Record<string, Keyed>>(
   streams: { [K in keyof T]: AsyncGenerator<T[K]> },
 ): AsyncGenerator<Row<T>> {

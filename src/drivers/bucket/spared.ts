@@ -1,4 +1,3 @@
-/** What no restore writes over, whoever confirms it: buckets that hold recovery points, or what points name. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, RestoreChoice } from '../driver.ts'
 import { type Origin, withBucket } from './client.ts'
@@ -6,10 +5,13 @@ import { destinationOf } from './into.ts'
 import { list } from './listing.ts'
 import { takesOf } from './selection.ts'
 
-/** Of every key in a repository, behind the prefix of that. */
+/** Matches the keys of a Holdfast repository, under any prefix. */
 const OF_POINTS = /(^|\/)holdfast\/v1\//
 
-/** Where nothing is replaced, nothing of a point can be lost. */
+/**
+ * Throws INPUT_INVALID if `into` is a Holdfast repository or the source's `copyTo` bucket. A confirmation cannot override this. Mode
+ * `empty` is exempt, because it replaces nothing.
+ */
 export async function requireNoPoints(origin: Origin, choice: RestoreChoice, context: DriverContext): Promise<void> {
   const { origin: there, below, mode } = destinationOf(origin, choice)
   if (choice.into === undefined || mode === 'empty') return

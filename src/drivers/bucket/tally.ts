@@ -1,8 +1,8 @@
-/** What a point holds, in numbers and in one digest: what a proof computes again from what it finds. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Inventory } from '../../core/records.ts'
 import type { Entry } from './entries.ts'
 
+/** Accumulates the object count, total size and content digest for the manifest. Verification recomputes them from the restored objects. */
 export function createTally() {
   const contents = new Blake3Hasher()
   return {
@@ -19,7 +19,10 @@ export function createTally() {
   }
 }
 
-/** Of a copy: the version, and what its store says of it. */
+/**
+ * Returns an object's input to the content digest: its key and size, plus its BLAKE3 hash or, in a `copyTo` bucket, its version ID and
+ * ETag.
+ */
 export function contentLine(entry: Pick<Entry, 'key' | 'size'> & ({ blake3: string } | { at: { version: string; etag: string } })): string {
   const what = 'at' in entry ? [entry.at.version, entry.at.etag] : [entry.blake3]
   return `${JSON.stringify([entry.key, entry.size, ...what])}\n`

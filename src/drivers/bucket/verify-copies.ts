@@ -1,4 +1,3 @@
-/** The proof of a point that points into copies: every version is there as the index says, and some, or all, are read. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
@@ -13,9 +12,10 @@ import { compared, openObject, readingOf } from './read-object.ts'
 import { contentLine } from './tally.ts'
 import type { Found, Lookup } from './verify.ts'
 
-/** At the depth `restore`, spread over the keys. */
+/** Approximate number of objects that are read at depth `restore`, spread evenly over the keys. */
 const SAMPLES = 20
 
+/** Checks that the `copyTo` bucket has every version in the index. Reads all objects at depth `full`, and a sample otherwise. */
 export async function lookAtCopies(
   copies: Copies,
   manifest: Manifest,
@@ -67,7 +67,7 @@ async function problemOf(
   return entry.blake3 === undefined || entry.blake3 === hasher.digest('hex') ? undefined : 'it has other bytes than were copied'
 }
 
-/** For questions of the user: by the index, and the version that it names. */
+/** Looks up objects for user-defined checks through the index and the `copyTo` bucket. */
 export function lookupIn(copies: Copies, dir: string, { signal }: DriverContext): Lookup {
   const open = async (key: string) => {
     for await (const entry of entriesIn<Versioned>(indexIn(dir))) if (entry.key === key) return entry

@@ -1,4 +1,4 @@
-/** Every assertion of a proof: the index is the one that was captured, and the objects in the folder are those of the index. */
+/** Verifies a bucket recovery point: checks the index against the manifest, and the restored or copied objects against the index. */
 import { lstat, opendir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -28,7 +28,7 @@ export async function verify(
 ): Promise<Assertion[]> {
   try {
     const index = await indexAssertion(manifest, dir, context)
-    // Everything else is compared with it.
+    // All other checks depend on the index.
     if (!index.ok) return [index]
     const copies = copiesOf(origin, manifest)
     const { found, read } = copies
@@ -54,11 +54,11 @@ export interface Found {
   files: number
   bytes: number
   contents: string
-  /** The first that is not as the index says. */
+  /** The first key that differs from the index. */
   differs: string | undefined
 }
 
-/** In the order of the index, so that nothing has to be remembered; the files are counted by themselves, for those that are too many. */
+/** Inspects the restored files in index order, in constant memory. Files are counted separately, to detect extra ones. */
 async function look(dir: string, depth: 'restore' | 'full', context: DriverContext): Promise<Found> {
   const contents = new Blake3Hasher()
   let [bytes, parts] = [0, 0]
@@ -96,7 +96,7 @@ function compare({ inventory }: Manifest, { files, bytes, contents, differs }: F
   ]
 }
 
-/** What was restored, by its keys. */
+/** Looks up restored objects by key for user-defined checks. */
 export interface Lookup {
   size(key: string): Promise<number | undefined>
   text(key: string): Promise<string>
@@ -107,7 +107,7 @@ const lookupAt = (folder: string): Lookup => ({
   text: (key) => readFile(join(folder, pathOf(key)), 'utf8'),
 })
 
-/** A question that cannot be answered is one that does not hold. */
+/** Runs a user-defined check. A missing object fails the check. */
 async function ask(
   dir: string,
   lookup: Lookup,
@@ -126,7 +126,7 @@ async function ask(
   if (size === undefined) return { name, ok: false, expected: `${String(key)} is there`, actual: 'it is not there' }
   if (bytes !== undefined && bytes !== size) return equal(name, `${String(bytes)} bytes`, `${size} bytes`)
   if (typeof text !== 'string') return { name, ok: true, expected: `${String(key)} is there`, actual: `${size} bytes` }
-  // One that is larger than what is asked for is not it, and need not fit into memory.
+  // Compare sizes first, so that a large object is not loaded into memory.
   if (size !== Buffer.byteLength(text)) return equal(name, text, `${size} bytes`)
   return equal(name, text, await lookup.text(String(key)))
 }

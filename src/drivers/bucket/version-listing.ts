@@ -1,4 +1,3 @@
-/** Every version of every key, page by page, in the order of the keys and of a key the newest first; delete markers are versions. */
 import { type ListObjectVersionsCommandOutput, ListObjectVersionsCommand } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
 import type { Bucket } from './client.ts'
@@ -8,10 +7,11 @@ import { keyOf, type Listed, type Place, plainTag, requireOrder } from './listin
 export interface Version extends Listed {
   version: string
   latest: boolean
-  /** A delete marker, which has neither bytes nor an ETag. */
+  /** True for a delete marker, which has no data and no ETag. */
   deleted: boolean
 }
 
+/** Yields all versions, including delete markers, in key order and newest first within each key. */
 export async function* listVersions(bucket: Bucket, { below = '', prefix }: Place, context: DriverContext): AsyncGenerator<Version> {
   const { signal, onProgress } = context
   let marker: { KeyMarker?: string; VersionIdMarker?: string } | undefined = {}
@@ -40,7 +40,7 @@ const nextOf = (page: ListObjectVersionsCommandOutput) => ({
   ...(page.NextVersionIdMarker && { VersionIdMarker: page.NextVersionIdMarker }),
 })
 
-/** An answer has versions and delete markers apart, each in order. */
+/** Merges the versions and delete markers of a page, which S3 returns as two sorted lists. */
 function versionsOn(page: ListObjectVersionsCommandOutput): Version[] {
   const { Versions = [], DeleteMarkers = [] } = page
   const common = ({ Key = '', VersionId = '', LastModified, IsLatest = false }: (typeof DeleteMarkers)[number]) => ({

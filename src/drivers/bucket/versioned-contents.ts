@@ -1,4 +1,3 @@
-/** Objects that are versions in a bucket: fetched from there, or copied by the store itself where they go to the same one. */
 import { bytesOf } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
@@ -12,14 +11,15 @@ import { compared, openObject, readingOf } from './read-object.ts'
 
 export interface VersionsAt {
   origin: Origin
-  /** Before every key there. */
+  /** Prefix of every key in that bucket. */
   below: string
   context: DriverContext
 }
 
-/** Several at once, as is what the store copies by itself; larger bodies one after the other. */
+/** Downloads up to this size run concurrently, as do all server-side copies. Larger downloads run one at a time. */
 const SMALL = 1024 * 1024
 
+/** Reads object versions from a bucket. Uses server-side copies if the destination is in the same store. */
 export function versionedContents({ origin, below, context }: VersionsAt): Pick<Contents, 'extract' | 'write'> {
   const { config } = origin
   const { signal } = context

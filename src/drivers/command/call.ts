@@ -1,4 +1,4 @@
-/** Calls the programs of a source: with its environment, within its time, and with no secret in what is said of them. */
+/** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
 import { HoldfastError } from '../../core/errors.ts'
 import { seconds } from '../../core/duration.ts'
 import type { Command } from '../../process/command.ts'
@@ -8,7 +8,7 @@ import type { CommandSourceConfig } from './config.ts'
 
 export type Step = keyof CommandSourceConfig['commands']
 
-/** What a program is told by its environment. */
+/** Values that a command receives as `HOLDFAST_*` environment variables. */
 export interface Told {
   target: 'scratch' | 'live'
   dir?: string
@@ -19,13 +19,16 @@ export interface Told {
 export interface Caller {
   readonly config: CommandSourceConfig
   readonly source: string
-  /** The program of a step, or one of the user's; undefined where the source has none. */
+  /** Builds the command for a configured step or an explicit argument list. Returns undefined if the step is not configured. */
   command(step: Step | readonly string[], told: Told): Promise<Command | undefined>
-  /** Runs it to its end; undefined where the source has none. Exit codes other than 0 have to be accepted. */
+  /**
+   * Runs a command to completion. Returns undefined if the step is not configured. Throws on a non-zero exit code, unless `accept` lists
+   * it.
+   */
   call(step: Step | readonly string[], told: Told, options: { signal?: AbortSignal; accept?: number[] }): Promise<RunResult | undefined>
-  /** Runs `act` with a signal that also ends it after the time that a capture or restore may take. */
+  /** Runs `act` with a signal that also aborts after the source's `timeout`, and then throws PROCESS_TIMEOUT. */
   withinTime<T>(step: Step, signal: AbortSignal, act: (signal: AbortSignal) => Promise<T>): Promise<T>
-  /** The error without the values of the environment. */
+  /** Returns the error with the values of `env` redacted. */
   clean(error: unknown): Promise<unknown>
 }
 
@@ -84,7 +87,10 @@ export function createCaller(config: CommandSourceConfig, { source, secret }: Pi
   }
 }
 
-/** Programs repeat what they were given, as in an error about a wrong password. */
+/**
+ * Replaces secret values, which commands may echo, for example in an error about a wrong password. Values of up to 3 characters are not
+ * replaced.
+ */
 const hider =
   (values: readonly string[]) =>
   (text: string): string =>
@@ -97,7 +103,7 @@ function withoutValues(error: unknown, values: readonly string[]): unknown {
     typeof value === 'string' ? hide(value) : value,
   ) as Record<string, unknown>
   const { code, next, retryable, object } = error
-  // Without its cause: that one says the same in its own words.
+  // Omit `cause`, because it contains the unredacted text.
   return new HoldfastError(code, hide(error.message), {
     next: hide(next),
     retryable,

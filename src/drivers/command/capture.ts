@@ -1,4 +1,7 @@
-/** One capture: what the program prints, stored as it comes, and only if it exits 0. */
+/**
+ * Runs the preflight and the backup of a `command` source. The backup streams the standard output of `capture`, and succeeds only on exit
+ * code 0.
+ */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
@@ -46,7 +49,7 @@ async function store(caller: Caller, signal: AbortSignal, id: string, sink: Arti
   try {
     return await sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
   } catch (error) {
-    // Whichever ended first: what the program said of itself is why.
+    // Prefer the command's error to the upload's error, regardless of which side failed first.
     await chain.stop()
     throw (
       (await chain.done.then(
@@ -59,7 +62,10 @@ async function store(caller: Caller, signal: AbortSignal, id: string, sink: Arti
   }
 }
 
-/** A number that moved meanwhile was somewhere in between when it was read. */
+/**
+ * Records the counts from before and after the backup. A count that changed becomes a range, because the backup may contain any value in
+ * between.
+ */
 function spanned(before: Record<string, string>, after: Record<string, string>): { facts: Inventory; moved: string[] } {
   const names = Object.keys({ ...before, ...after })
   if (names.length === 0) return { facts: {}, moved: [] }

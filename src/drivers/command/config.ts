@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the `command` driver. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, stallTimeoutOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
@@ -7,6 +7,7 @@ const program = z
   .array(z.string().regex(/^(?![\s\S]*\$\{(?:env|file):)/, 'every user of the machine can read arguments: put secrets into env'))
   .min(1)
 
+/** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */
 export const commandSource = z.strictObject({
   driver: z.literal('command'),
   ...everySource,

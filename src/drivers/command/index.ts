@@ -1,4 +1,4 @@
-/** A store of one's own: capture, restore and verify are programs that its owner gives. */
+/** The driver for custom data stores, whose backup, restore and verification are user-supplied commands. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { createCaller } from './call.ts'

@@ -1,7 +1,6 @@
-/** What the programs of a source print, read line by line. */
 import type { Assertion } from '../../core/records.ts'
 
-/** `name value`, the value being the last word; what is no such line is passed over. */
+/** Parses `name value` lines, where the value is the last word. Ignores other lines and `#` comments. */
 export function countsIn(text: string): Record<string, string> {
   const found = text.split('\n').flatMap((line) => {
     const [, name, value] = /^\s*(\S.*?)\s+(\S+)\s*$/.exec(line) ?? []
@@ -10,7 +9,7 @@ export function countsIn(text: string): Record<string, string> {
   return Object.fromEntries(found)
 }
 
-/** `version name value` and `bytes number`. */
+/** Parses the `version name value` and `bytes number` lines of the `check` command. */
 export function checkIn(text: string): { versions: Record<string, string>; bytes: number | undefined } {
   const lines = text.split('\n')
   const versions = lines.flatMap((line) => {
@@ -21,7 +20,10 @@ export function checkIn(text: string): { versions: Record<string, string>; bytes
   return { versions: Object.fromEntries(versions), bytes: bytes === undefined ? undefined : Number(bytes) }
 }
 
-/** As of the Test Anything Protocol: `ok 1 - name`, `not ok name: why`, `1..3`. A plan that is not kept is a red assertion. */
+/**
+ * Parses Test Anything Protocol lines: `ok 1 - name`, `not ok name: why` and `1..3`. Adds a failed check if the number of results differs
+ * from the plan.
+ */
 export function assertionsIn(text: string): Assertion[] {
   const assertions: Assertion[] = []
   let planned: number | undefined

@@ -1,4 +1,3 @@
-/** A restore over the store itself: the point is restored and verified beside it first, then given to the same restore for the store. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../common/confirm.ts'
@@ -7,7 +6,10 @@ import type { Caller } from './call.ts'
 import { destroy, feed, restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
 
-/** Absent where the source says nothing by which its store could be told from another. */
+/**
+ * Creates the in-place restore, which first restores and verifies the recovery point in a scratch directory. Returns undefined if the
+ * source has no `fingerprint` command to identify the live store.
+ */
 export function createLive(caller: Caller): LiveRestore | undefined {
   if (!caller.config.commands.fingerprint) return undefined
   return {
@@ -33,7 +35,10 @@ export function createLive(caller: Caller): LiveRestore | undefined {
   }
 }
 
-/** The same before and after a restore: it names the store, not what is in it. */
+/**
+ * Returns the first output line of the `fingerprint` command. It identifies the store and must not depend on the contents, so that a
+ * restore does not change it.
+ */
 async function fingerprintOf(caller: Caller): Promise<string> {
   const said = await caller.call('fingerprint', { target: 'live' }, {})
   const line = said?.stdout.trim().split('\n')[0] ?? ''
@@ -49,7 +54,7 @@ async function requireStore(caller: Caller, manifest: Manifest, confirm: string)
   requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(caller), target, meaning: 'this is the store to replace' })
 }
 
-/** Repeated, it restores once more: what the source promises of its restore. */
+/** Restores over the live store and verifies the result. A retry runs the `restore` command again, so that command must be idempotent. */
 async function swap(caller: Caller, manifest: Manifest, confirm: string, filling?: Filling): Promise<Swapped> {
   if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore in place needs the data of the recovery point', { object: caller.source })
   const { context, source } = filling

@@ -1,13 +1,13 @@
-/** Whether a capture can succeed, as far as the source's own check knows. */
 import { HoldfastError } from '../../core/errors.ts'
 import { programOf } from '../../process/find.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
 import type { Caller } from './call.ts'
 import { checkIn } from './lines.ts'
 
-/** EX_TEMPFAIL of sysexits.h: what is lacking may come back by itself. */
+/** `EX_TEMPFAIL` from sysexits.h: a temporary failure that is worth retrying. */
 const LATER = 75
 
+/** Checks that all configured programs exist, and runs the source's `check` command, if any. */
 export async function preflight(caller: Caller, context: DriverContext): Promise<Preflight> {
   context.onProgress({ phase: 'preflight' })
   const { commands } = caller.config

@@ -1,4 +1,4 @@
-/** A point given to the source's own restore: into a folder of its own, or over the store itself. */
+/** Passes a recovery point to the source's `restore` command, for a scratch directory or for a restore in place. */
 import { stat } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -37,7 +37,10 @@ export async function restoreScratch(
   }
 }
 
-/** Resolves once the program has taken all of it and exited 0, and the bytes were those that were stored. */
+/**
+ * Streams the backup data to the `restore` command. Resolves when the command has exited with code 0 and the data has passed its integrity
+ * check.
+ */
 export async function feed(caller: Caller, context: DriverContext, manifest: Manifest, source: ArtifactSource, told: Told): Promise<void> {
   const artifact = dataOf(manifest)
   context.onProgress({ phase: 'restore', totalBytes: manifest.sizeBytes })
@@ -52,7 +55,7 @@ export async function feed(caller: Caller, context: DriverContext, manifest: Man
     })
     const chain = startChain([command], { stdin, signal })
     try {
-      // What it prints is for nobody, and a full pipe would stop it.
+      // Discard the output, so that a full pipe does not block the command.
       for await (const _ of chain.stdout) context.signal.throwIfAborted()
       await chain.done
     } catch (error) {
@@ -71,7 +74,10 @@ function dataOf(manifest: Manifest): Artifact {
   throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no data`, { object })
 }
 
-/** The source's own first, which knows what stands outside of the folder; where that fails the folder stays, for a next try. */
+/**
+ * Runs the source's `destroy` command, which cleans up outside `dir`, and then removes `dir`. If the command fails, the directory is kept
+ * for a retry.
+ */
 export async function destroy(caller: Caller, dir: string): Promise<void> {
   if (!(await stat(dir).catch(ifMissing(undefined)))) return
   await caller.call('destroy', { target: 'scratch', dir }, {})

@@ -1,4 +1,4 @@
-/** Every assertion of a proof: the counts that were recorded, what the source's own verify says, and the questions of the user. */
+/** Verifies restored data of a `command` source with the recorded counts, the `verify` command and the user-defined checks. */
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import type { DriverContext, UserAssertion } from '../driver.ts'
@@ -19,7 +19,7 @@ export async function verify(
 ): Promise<Assertion[]> {
   const { signal } = context
   const told: Told = { ...place, point: manifest.id, depth: options.depth }
-  /** What it printed and how it ended; a failure is a result. */
+  /** Returns the output and exit status of a command. Failures are returned as results, and only a cancellation throws. */
   const ask = async (step: Step | readonly string[]) => {
     signal.throwIfAborted()
     context.onProgress({ phase: 'verify' })
@@ -38,7 +38,7 @@ export async function verify(
   const own = await ask('verify')
   const asked: Assertion[] = []
   for (const { name, run } of options.assertions) asked.push(exits(name, (await ask(Array.isArray(run) ? run.map(String) : [])).ended))
-  // A store that is live goes on counting.
+  // The counts of a live store keep changing, so they are not compared.
   const counts = place.target === 'live' ? [] : await counted(caller, manifest, ask)
   return [...counts, ...assertionsIn(own.text), exits('verify', own.ended), ...asked]
 }

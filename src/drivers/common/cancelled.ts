@@ -1,7 +1,11 @@
-/** What the work of a driver ends with where it was cancelled: whatever broke then broke because of that. */
+/** Reports the error of a cancelled driver operation as a cancellation. */
 import { HoldfastError } from '../../core/errors.ts'
 
-/** The error as it is, or CANCELLED. `what` is told of: `the restore into …`. */
+/**
+ * Returns a CANCELLED error with `error` as its cause if the signal was aborted, otherwise `error` itself.
+ *
+ * @param what - The operation, for the message, such as `the restore into /tmp/x`.
+ */
 export function orCancelled(error: unknown, { aborted }: AbortSignal, what: string, object: string): unknown {
   return aborted ? new HoldfastError('CANCELLED', `${what} was cancelled`, { object, cause: error }) : error
 }

@@ -1,19 +1,22 @@
-/** Nothing is replaced before somebody has named it by its fingerprint. */
+/** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
 import { omissionLines } from '../../core/omissions.ts'
 import { restoreInPlace } from '../../core/commands.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { span } from '../../core/readable.ts'
 import type { Manifest } from '../../core/records.ts'
 
+/** The fingerprint that the operator must confirm, and the phrases for the error message. */
 export interface Asked {
   fingerprint: string
-  /** What has the fingerprint: `the live server x has`. */
+  /** The phrase that precedes "the fingerprint", such as `the live server x has`. */
   target: string
-  /** What a person confirms with it: `this is the server to restore over`. */
+  /** The statement that the operator confirms, such as `this is the server to restore over`. */
   meaning: string
 }
 
-/** The refusal, with the command that confirms; the run prints it anew with what else was chosen. */
+/**
+ * Returns a CONFIRM_MISMATCH error with the command that confirms the restore. The workflow adds the other restore options to that command.
+ */
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,
   confirm: string,
@@ -28,7 +31,11 @@ export function confirmMismatch(
   })
 }
 
-/** Throws CONFIRM_MISMATCH. */
+/**
+ * Checks the operator's confirmation.
+ *
+ * @throws CONFIRM_MISMATCH if `confirm` is not the expected fingerprint.
+ */
 export function requireConfirmed(manifest: Manifest, confirm: string, asked: Asked): void {
   if (confirm !== asked.fingerprint) throw confirmMismatch(manifest, confirm, asked)
 }

@@ -1,9 +1,14 @@
-/** The BLAKE3 of a file, read in pieces. */
+/** BLAKE3 digests of files and of unordered collections. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/local-files.ts'
 
-/** 64 hex digits. Throws CANCELLED, and PROCESS_FAILED where it cannot be read. */
+/**
+ * Returns the BLAKE3 of a file as 64 hex digits, without loading the file into memory.
+ *
+ * @throws PROCESS_FAILED if the file cannot be read.
+ * @throws CANCELLED if the signal is aborted.
+ */
 export async function digestOfFile(path: string, signal?: AbortSignal): Promise<string> {
   const hasher = new Blake3Hasher()
   try {

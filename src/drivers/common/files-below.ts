@@ -1,10 +1,15 @@
-/** The files that an operator means by naming files and folders. */
+/** Finds backup files to import, and infers when each backup was taken. */
 import { readdir, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 
-/** Each once, by name. Throws INPUT_INVALID where there is nothing to look at, NOT_FOUND for a path that is not on this host. */
+/**
+ * Returns the given files and all files below the given directories, sorted and without duplicates.
+ *
+ * @throws INPUT_INVALID if `paths` is empty or has a relative path.
+ * @throws NOT_FOUND if a path cannot be read on this host.
+ */
 export async function filesBelow(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const path of requirePaths(paths)) {
@@ -18,6 +23,11 @@ export async function filesBelow(paths: readonly string[]): Promise<string[]> {
   return [...found].sort()
 }
 
+/**
+ * Returns `paths` unchanged.
+ *
+ * @throws INPUT_INVALID if the list is empty or has a relative path.
+ */
 export function requirePaths(paths: readonly string[]): readonly string[] {
   const relative = paths.find((path) => !path.startsWith('/'))
   if (paths.length > 0 && relative === undefined) return paths
@@ -31,6 +41,11 @@ export function requirePaths(paths: readonly string[]): readonly string[] {
   )
 }
 
+/**
+ * Like `fs.stat`.
+ *
+ * @throws NOT_FOUND with the host name if the path cannot be read.
+ */
 export const statOn = (path: string) => stat(path).catch(unreadable(path))
 
 function unreadable(path: string) {
@@ -43,5 +58,5 @@ function unreadable(path: string) {
   }
 }
 
-/** What the system says of one file: it is of that file, and ends no search. */
+/** True for the error of a system call. Such an error concerns one file, and should not end the scan. */
 export const isOfFile = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error

@@ -1,13 +1,17 @@
-/** Work on several things at once whose results come in the order of the things. */
+/** Concurrent mapping over an async iterable that preserves the input order. */
 
+/** Limits for `mapOrdered`. `width` is the maximum number of pending items. */
 export interface InOrder<T> {
   width: number
-  /** Together they weigh no more than `most`, but for one that does by itself. */
+  /** The cost of an item, such as its size. The total of all pending items stays within `most`, but a heavier item may run alone. */
   weight(item: T): number
   most: number
 }
 
-/** Ends with nothing of it under way, also where its reader stops early. */
+/**
+ * Runs `work` on several items concurrently, and yields the results in input order. It waits for all started work before it ends, even if
+ * the consumer stops early.
+ */
 export async function* inOrder<T, R>(
   items: AsyncIterable<T>,
   { width, weight, most }: InOrder<T>,
@@ -16,7 +20,7 @@ export async function* inOrder<T, R>(
   const pending: { result: Promise<R>; weight: number }[] = []
   const weighing = () => pending.reduce((sum, one) => sum + one.weight, 0)
   async function* first(): AsyncGenerator<R> {
-    // It stays among the pending ones until it is there: so the end waits for it.
+    // Keep the entry in `pending` until it has settled, so that the `finally` block waits for it.
     const result = await pending[0]?.result
     pending.shift()
     yield result as R
@@ -26,7 +30,7 @@ export async function* inOrder<T, R>(
       const own = weight(item)
       while (pending.length > 0 && (pending.length >= width || weighing() + own > most)) yield* first()
       const result = work(item)
-      // Whoever takes it hears of its failure; until then nobody does.
+      // Avoid an unhandled rejection. The error is thrown when this result is due.
       result.catch(() => {})
       pending.push({ result, weight: own })
     }

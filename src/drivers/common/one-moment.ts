@@ -5,7 +5,12 @@ import type { RestoreTarget } from '../driver.ts'
 
 const BY_ID = 'choose the recovery point by its id'
 
-/** Throws TARGET_OUT_OF_RANGE. `what` holds the moment: `a snapshot`. */
+/**
+ * Rejects a point-in-time target for a recovery point that has no log to replay.
+ *
+ * @param what - The kind of backup, for the message, such as `a snapshot`.
+ * @throws TARGET_OUT_OF_RANGE if `to` is set and is not `latest`.
+ */
 export function requireOneMoment(what: string, { source, id }: Manifest, to: RestoreTarget | undefined, next = BY_ID): void {
   if (!to || to.latest) return
   throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot replay to a point in time: ${what} holds a single moment`, {

@@ -1,4 +1,8 @@
-/** A folder of Holdfast's own: marked, so that nothing else is ever removed, and closed to other users. */
+/**
+ * Creates, flushes and removes the scratch directories of drivers, and provides short paths to them for Unix sockets.
+ *
+ * A marker file identifies the scratch directory of a restore, so that user data is never removed by mistake.
+ */
 import { chmod, chown, lstat, mkdir, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -9,26 +13,39 @@ import { unlinkShortPath } from './short-path.ts'
 
 const MARK = '.holdfast-scratch'
 
-/** Makes it, empty, for the user where one is named and the worker is root; what an earlier try left there goes. */
+/**
+ * Creates a marked scratch directory with mode 0700, and removes the contents from an earlier attempt. If the worker is root, `osUser`
+ * becomes the owner.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
 export async function makeOwnFolder(dir: string, osUser?: string): Promise<void> {
   await removeOwnFolder(dir)
   await mkdir(dir, { recursive: true, mode: 0o700 })
-  // It may have been there, empty, and open to all.
+  // The directory may have existed with wider permissions.
   await chmod(dir, 0o700)
   await writeFile(join(dir, MARK), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
   const user = userToBecome(osUser)
   if (user) await chown(dir, user.uid, user.gid)
 }
 
-/** No error where there is nothing; one that is not ours is refused. */
+/**
+ * Removes a scratch directory and its short-path link. Does nothing if it is missing.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
 export async function removeOwnFolder(dir: string): Promise<void> {
   await requireOwnFolder(dir)
   await unlinkShortPath(dir)
-  // Node's own keeps a list of all that is below.
+  // Node's recursive `rm` keeps a list of all entries in memory.
   await run({ program: 'rm', args: ['-rf', '--', dir] })
 }
 
-/** Throws SOURCE_UNFIT unless it is absent, empty or marked. */
+/**
+ * Checks that a path is safe to use and remove as a scratch directory.
+ *
+ * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
+ */
 export async function requireOwnFolder(dir: string): Promise<void> {
   const found = await lstat(dir).catch(ifMissing(undefined))
   if (!found) return

@@ -1,9 +1,13 @@
-/** A point's artifacts by the names of their parts. */
+/** Helpers for drivers that read a recovery point: its parts, its inventory totals, and the targets that it supports. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
 
-/** Throws INTEGRITY where the point has none of the name. */
+/**
+ * Returns the artifact with this part name.
+ *
+ * @throws INTEGRITY if the manifest has no such part.
+ */
 export function partOf(manifest: Manifest, part: string): Artifact {
   const found = manifest.artifacts.find((artifact) => artifact.part === part)
   const object = `${manifest.source}/${manifest.id}`
@@ -11,7 +15,11 @@ export function partOf(manifest: Manifest, part: string): Artifact {
   return found
 }
 
-/** The text of a part that fits into memory. */
+/**
+ * Reads a whole part into memory as UTF-8 text.
+ *
+ * @throws INTEGRITY if the part is missing or corrupt.
+ */
 export async function readPart(manifest: Manifest, source: ArtifactSource, part: string): Promise<string> {
   const chunks: Buffer[] = []
   for await (const chunk of await source.read(partOf(manifest, part))) chunks.push(chunk as Buffer)

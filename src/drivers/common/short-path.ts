@@ -9,13 +9,20 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 
 const LONGEST_FOLDER = 107 - '/socket/.s.PGSQL.5432'.length
 
-/** The folder itself where a socket fits below it, else its link. The same in every process, whatever its TMPDIR. */
+/**
+ * Returns `dir` if a Unix socket path (at most 107 bytes) fits below it, otherwise the path of a symlink to it in /tmp.
+ * The result does not depend on TMPDIR, so all processes agree on it. The socket stays in `dir`, whose mode controls access.
+ */
 export function shortPath(dir: string): string {
   if (Buffer.byteLength(dir) <= LONGEST_FOLDER) return dir
   return `/tmp/holdfast-${createHash('sha256').update(resolve(dir)).digest('hex').slice(0, 24)}`
 }
 
-/** Makes `shortPath` lead to the folder. Needed before each start: a reboot empties /tmp. Throws CONFIG_INVALID where it cannot. */
+/**
+ * Creates the symlink for `shortPath`, if one is needed. Call it before each server start, because a reboot empties /tmp.
+ *
+ * @throws CONFIG_INVALID if the link cannot be created.
+ */
 export async function linkShortPath(dir: string): Promise<void> {
   const link = shortPath(dir)
   if (link === dir) return
@@ -33,13 +40,13 @@ export async function linkShortPath(dir: string): Promise<void> {
   })
 }
 
-/** No error where there is no link. */
+/** Removes the symlink for `shortPath`. Does nothing if it is missing. */
 export async function unlinkShortPath(dir: string): Promise<void> {
   const link = shortPath(dir)
   if (link !== dir && (await isOurs(link, dir))) await rm(link, { force: true })
 }
 
-/** Another user could later point a link of theirs at a server of theirs. */
+/** True if this user owns the link and it points to `dir`. Another user could redirect their link to their own server. */
 async function isOurs(link: string, dir: string): Promise<boolean> {
   const found = await lstat(link).catch(() => undefined)
   return found?.isSymbolicLink() === true && found.uid === process.getuid?.() && (await readlink(link)) === resolve(dir)

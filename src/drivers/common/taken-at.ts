@@ -1,28 +1,31 @@
 /** When a backup was taken that says so by its name, in words of its own, or only by the time of its file. */
 
 export interface Clues {
-  /** Of the file or folder. */
+  /** The name of the file or directory. */
   name: string
-  /** Words of the backup itself, like `2026-01-15 12:00:00`. */
+  /** The time that the backup itself records, such as `2026-01-15 12:00:00`. */
   recorded?: string | undefined
-  /** Of the last change of the file. */
+  /** The modification time of the file. */
   modified: Date
 }
 
 export interface TakenAt {
   at: Date
-  /** What is not sure of it. */
+  /** Set if the time is uncertain, with the reason. */
   warning?: string
 }
 
 const DAY_MS = 24 * 3600 * 1000
-/** The farthest that the day of a place is from the day in UTC. */
+/** The largest UTC offset of any time zone. */
 const ZONE_MS = 14 * 3600 * 1000
 
 const MOMENT = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(\d{2})[:-]?(\d{2})(Z?)(?!\d)/
 const DAY = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
 
-/** Undefined where all that there is lies in the future: nobody could say where it belongs among the others. */
+/**
+ * Infers when a backup was taken. In order of preference, it uses a time in the name, the recorded time, a date in the name, and the
+ * modification time. Returns undefined if all of them are in the future.
+ */
 export function takenAt({ name, recorded, modified }: Clues, now = new Date()): TakenAt | undefined {
   const found = [momentIn(name, 'its name'), momentIn(recorded ?? '', 'the archive'), dayIn(name, modified), lastChange(modified)]
   return found.find((one) => one !== undefined && one.at <= now)
@@ -48,7 +51,7 @@ function lastChange(modified: Date): TakenAt {
   return { at: modified, warning: 'its time is that of the last change to the file' }
 }
 
-/** Undefined for what is no date, like the 31st of February. */
+/** Returns undefined for an invalid date such as 31 February, and for years before 1990. */
 function dateOf(day: string, time: string): Date | undefined {
   const at = new Date(`${day}T${time}Z`)
   return !Number.isNaN(at.getTime()) && at.toISOString().startsWith(day) && at.getUTCFullYear() >= 1990 ? at : undefined

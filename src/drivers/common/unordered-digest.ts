@@ -3,14 +3,15 @@ import { blake3 } from '@napi-rs/blake-hash'
 
 export interface UnorderedDigest {
   add(entry: string | Buffer): void
-  /** Of an entry whose BLAKE3 is known, as hex digits. */
+  /** Adds an entry by its BLAKE3 in hex. */
   addDigest(blake3: string): void
-  /** 64 hex digits. */
+  /** Returns the digest as 64 hex digits. */
   hex(): string
 }
 
 const MASK = (1n << 256n) - 1n
 
+/** Creates a digest that does not depend on the order of its entries: the sum of their BLAKE3 hashes modulo 2^256. */
 export function createUnorderedDigest(): UnorderedDigest {
   let sum = 0n
   const addDigest = (digest: string) => {

@@ -1,6 +1,7 @@
 /**
- * A tree as one tar stream, with its index made of the very bytes that pass: what the index says of a file is what the
- * archive holds of it, whatever became of the live file meanwhile.
+ * Runs GNU tar to archive or extract a directory tree, and interprets its messages.
+ *
+ * Index entries are computed from the tar stream itself, so they match the archive even if a file changes during the backup.
  */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
@@ -14,13 +15,13 @@ import { type Heard, heardFrom } from './tar-messages.ts'
 import { type Fate, passTar } from './tar-reader.ts'
 import type { Found } from './walk.ts'
 
-/** A file up to this size is held back until all of it was looked at; a larger one passes while it is. */
+/** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
 export const HOLD_BYTES = 8 * 1024 * 1024
 
 export interface Left {
   path: BytePath
   rule: string
-  /** Part of it has passed already. */
+  /** True if the file was not buffered, so that its data is already in the output stream. */
   passed: boolean
 }
 
@@ -28,26 +29,26 @@ export interface Archiving {
   root: string
   list: AsyncIterable<Found>
   signal?: AbortSignal
-  /** Known to hold secrets, from a pass before. */
+  /** Files to skip, because an earlier pass found secrets in them. */
   leaveOut?: ReadonlySet<BytePath>
-  /** Whether the contents of the file are looked at for secrets; none are by default. */
+  /** Returns true if the file must be scanned for secrets. By default, no file is scanned. */
   scanned?(path: BytePath): boolean
-  /** Each that the archive holds, in its order. Awaited. */
+  /** Called and awaited for each archived entry, in archive order. */
   onEntry(entry: Entry): void | Promise<void>
   onSecret?(found: Left): void
 }
 
 export interface Archived extends Heard {
-  /** Listed, and not there any more when they were read. */
+  /** The first few paths that were deleted after the walk listed them and before tar read them. */
   vanished: BytePath[]
   vanishedCount: number
 }
 
 const NAMED = 20
-/** So many names that were met are kept before they are let go together. */
+/** Processed paths are removed from the queue in batches of this size. */
 const MANY = 4096
 
-/** Yields the archive. What happened meanwhile is in `outcome` once it has ended. */
+/** Yields the tar stream. When it ends, `outcome.archived` lists the files that changed or vanished. */
 export async function* archive(archiving: Archiving, outcome: { archived?: Archived }): AsyncGenerator<Buffer> {
   const { root, signal } = archiving
   const expected = new Expected()
@@ -57,7 +58,7 @@ export async function* archive(archiving: Archiving, outcome: { archived?: Archi
   })
   const chain = startChain([createCommand(root)], {
     stdin: Readable.from(names, { objectMode: false }),
-    // What 1 and 2 mean stands in what tar says.
+    // Whether exit codes 1 and 2 are errors depends on the messages that tar printed.
     accept: [0, 1, 2],
     ...(signal && { signal }),
   })
@@ -72,7 +73,7 @@ export async function* archive(archiving: Archiving, outcome: { archived?: Archi
     await chain.stop()
     if (signal?.aborted) throw error
     if (walkFailed) throw walkFailed
-    // Where tar gave up, what it said is why the archive ended.
+    // If tar exited by itself, its messages explain the failure better, so throw those first.
     const [end] = chain.ended()
     if (end && end.exitCode !== null) heardFrom(end, root)
     throw error
@@ -102,7 +103,7 @@ async function* namesOf({ list, leaveOut }: Archiving, expected: Expected, onErr
   yield Buffer.concat(gathered)
 }
 
-/** What tar was told and has not given yet: it gives in that order, so what is passed over has vanished. */
+/** The paths that were sent to tar and have not yet appeared in its output. Tar keeps their order, so a skipped path has vanished. */
 class Expected {
   readonly vanished: BytePath[] = []
   vanishedCount = 0
@@ -138,7 +139,7 @@ class Expected {
 }
 
 function visitorOf({ scanned = () => false, onEntry, onSecret }: Archiving, expected: Expected) {
-  /** Left out for what they hold: other names of them hold it too. */
+  /** Maps each file that was omitted for a secret to the matching rule. Hard links to these files must be omitted too. */
   const dropped = new Map<BytePath, string>()
   let scan: SecretScan | undefined
   let fate: Fate = 'pass'

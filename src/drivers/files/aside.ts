@@ -1,4 +1,3 @@
-/** What will take the place: the point, filled in beside it on the same file system and compared with its index. */
 import { HoldfastError } from '../../core/errors.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { orCancelled } from '../common/cancelled.ts'
@@ -12,10 +11,11 @@ import { differencesOf, treeEntries } from './verify.ts'
 
 export interface Aside {
   dir: string
-  /** Of the try that filled it. */
+  /** Identifies the attempt that created the staging directory. */
   token: string
 }
 
+/** Extracts the recovery point into a staging directory on the destination's file system, and checks it against the index. */
 export async function fillAside(point: Point, place: Place, choice: RestoreChoice): Promise<Aside> {
   const { manifest, context } = point
   const dir = asideOf(place, manifest.id)
@@ -30,7 +30,7 @@ export async function fillAside(point: Point, place: Place, choice: RestoreChoic
     if ((await readToken(dir)) !== token) throw madeAgain(dir)
     return { dir, token }
   } catch (error) {
-    // Never what a later try made under the same name.
+    // Do not remove a directory that a later attempt has created under the same name.
     if ((await readToken(dir)) === token) await removeScratch(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
@@ -57,7 +57,7 @@ async function* withoutRoot(entries: AsyncIterable<Entry>): AsyncGenerator<Entry
   for await (const entry of entries) if (entry.path !== '.') yield entry
 }
 
-/** Removes it. Where a swap by rename was cut short between its two steps, the old tree gets its name back first. */
+/** Removes the staging directory. If a swap was interrupted between its two renames, first moves the old tree back. */
 export async function removeAside(place: Place, id: string): Promise<void> {
   const dir = asideOf(place, id)
   const swapping = await readSwapping(dir)

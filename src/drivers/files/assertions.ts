@@ -1,4 +1,3 @@
-/** Questions of the user's own about a restored tree: whether something is there, and whether a program is content with it. */
 import { lstat, realpath } from 'node:fs/promises'
 import { join, resolve, sep } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
@@ -9,7 +8,7 @@ import { ifMissing } from '../../storage/missing.ts'
 
 const LONGEST_MS = 300_000
 
-/** One that fails or cannot be asked is a red assertion. */
+/** Runs the user-defined checks on a restored tree. A command that cannot be started counts as a failed check. */
 export async function userAssertions(tree: string, assertions: readonly UserAssertion[], signal: AbortSignal): Promise<Assertion[]> {
   const results: Assertion[] = []
   for (const { name, path, exists, run: program } of assertions) {

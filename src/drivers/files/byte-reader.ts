@@ -1,6 +1,6 @@
-/** Bytes of a stream by the number that is wanted, and bytes on their way out gathered into larger pieces. */
 import { HoldfastError } from '../../core/errors.ts'
 
+/** Reads a stream in pieces of a requested length. */
 export class ByteReader {
   readonly #chunks: AsyncIterator<Buffer>
   #buffer: Buffer = Buffer.alloc(0)
@@ -9,7 +9,7 @@ export class ByteReader {
     this.#chunks = stream[Symbol.asyncIterator]()
   }
 
-  /** Exactly so many; throws where the stream ends before. */
+  /** Returns exactly `bytes` bytes. Throws INTEGRITY if the stream ends first. */
   async take(bytes: number): Promise<Buffer> {
     if (this.#buffer.length < bytes) {
       const parts = [this.#buffer]
@@ -23,13 +23,13 @@ export class ByteReader {
     return this.#cut(bytes)
   }
 
-  /** At least one and at most so many: what is at hand. */
+  /** Returns between 1 and `atMost` bytes, and reads from the stream only if the buffer is empty. */
   async some(atMost: number): Promise<Buffer> {
     if (this.#buffer.length === 0) this.#buffer = await this.#next()
     return this.#cut(Math.min(atMost, this.#buffer.length))
   }
 
-  /** Reads what follows, so that whoever writes it ends by itself. */
+  /** Discards the rest of the stream, so that its producer can finish normally. */
   async drain(): Promise<void> {
     while (!(await this.#chunks.next()).done) this.#buffer = Buffer.alloc(0)
   }
@@ -49,7 +49,7 @@ export class ByteReader {
   }
 }
 
-/** A million small files would otherwise be millions of writes. */
+/** Combines small buffers into larger chunks. Otherwise each small file would cause several writes. */
 export class Outgoing {
   readonly #size: number
   #parts: Buffer[] = []

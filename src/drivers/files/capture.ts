@@ -1,4 +1,4 @@
-/** One capture: the tree as a tar stream and its index, both stored as they pass; nothing of it stands on a disk meanwhile. */
+/** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
 import { PassThrough, Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { VANISHED } from '../../core/omissions.ts'
@@ -59,7 +59,7 @@ interface Taken {
   secrets: Left[]
 }
 
-/** Begins anew where a file turned out to hold a secret of which a part had passed: the next pass leaves it out. */
+/** Stores the tree. If a secret is found in a file whose data was already streamed, starts again without that file. */
 async function whole(config: FilesSourceConfig, context: DriverContext, sink: ArtifactSink): Promise<Taken> {
   const known: Left[] = []
   for (;;) {
@@ -87,7 +87,7 @@ async function pass(
   const index = createIndex(context)
   const failed = new AbortController()
   const signal = AbortSignal.any([context.signal, failed.signal])
-  // What went wrong first: all that fails after it was only stopped.
+  // The first error is the root cause. Later errors only result from the abort.
   let first: unknown
   const tree = async function* (): AsyncGenerator<Buffer> {
     try {
@@ -153,7 +153,7 @@ async function storeWrapped(
   }
 }
 
-/** Progress is told after so many bytes or files. */
+/** Progress is reported after this many bytes or files. */
 const TELL_BYTES = 8 * 1024 * 1024
 const TELL_FILES = 2000
 
@@ -163,7 +163,7 @@ function createIndex(context: DriverContext) {
   const count = createCount()
   let told = { bytes: 0, files: 0 }
   let digest: string | undefined
-  // Whoever stores it hears of a failure; nobody else may have to.
+  // The upload reports stream errors. This listener only prevents an unhandled `error` event.
   stream.on('error', () => {})
   context.onProgress({ phase: 'tree', bytes: 0 })
   return {

@@ -1,14 +1,14 @@
-/** Two trees side by side, each in the order of a walk: what only one of them has, and what differs. Constant memory. */
 import type { Entry } from './entries.ts'
 import { compareInWalk } from './names.ts'
 
 export interface Pair {
-  /** What should be. */
+  /** The expected entry, from the index. */
   wanted?: Entry
-  /** What is. */
+  /** The actual entry, from the disk. */
   there?: Entry
 }
 
+/** Full outer join of two trees by path, in constant memory. Both must be in walk order. */
 export async function* sideBySide(wanted: AsyncIterable<Entry>, there: AsyncIterable<Entry>): AsyncGenerator<Pair> {
   const [left, right] = [wanted[Symbol.asyncIterator](), there[Symbol.asyncIterator]()]
   const next = async (from: AsyncIterator<Entry>) => {

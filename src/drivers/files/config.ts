@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the `files` driver. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration } from '../../config/schema/values.ts'
@@ -6,8 +6,8 @@ import { duration } from '../../config/schema/values.ts'
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": write the pattern into the opposite list'))
 
 /**
- * Names that say what is in a file. Those of keys are whole names and not `id_*`: a program of that name would be left out
- * of every backup, and a key under another name is found by its content.
+ * File names that usually hold secrets, and the default of `secrets.exclude`. SSH keys are listed by exact name, because `id_*` would also
+ * exclude unrelated files from every backup. Keys with other names are detected by their content.
  */
 export const SECRET_NAMES = [
   '.env',
@@ -30,6 +30,7 @@ export const SECRET_NAMES = [
   '**/.docker/config.json',
 ]
 
+/** Schema of a source with `driver: files`, which backs up a directory tree. */
 export const filesSource = z.strictObject({
   driver: z.literal('files'),
   ...everySource,

@@ -1,4 +1,3 @@
-/** The confirmation that a restore over a live folder asks for, which says what would change. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { confirmMismatch } from '../common/confirm.ts'
@@ -6,7 +5,10 @@ import { changeLines } from '../difference.ts'
 import type { Difference } from '../driver.ts'
 import { fingerprintOf, type Place } from './target.ts'
 
-/** `look` says what the restore would change. */
+/**
+ * Throws CONFIRM_MISMATCH unless `confirm` is the fingerprint of the destination. If `getDiff` is given, the error also says what the
+ * restore would change.
+ */
 export async function requireFolder(place: Place, manifest: Manifest, confirm: string, look?: () => Promise<Difference>): Promise<void> {
   const fingerprint = fingerprintOf(place)
   if (confirm === fingerprint) return

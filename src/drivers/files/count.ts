@@ -1,15 +1,15 @@
-/** What a tree amounts to: the facts that stand in the manifest, and that a restored tree is first compared by. */
 import type { Inventory } from '../../core/records.ts'
 import type { Entry } from './entries.ts'
 import type { GitState } from './git.ts'
 
+/** Totals of a tree. The manifest records them, and verification compares them with the restored tree. */
 export interface Counts {
   files: number
   folders: number
   links: number
-  /** Fifos. */
+  /** Number of FIFOs. */
   others: number
-  /** Of the files, each file with several names once. */
+  /** Total size of the files. A file with several hard links counts once. */
   bytes: number
 }
 
@@ -35,7 +35,7 @@ export function inventoryOf(counts: Counts, digest: string, git?: GitState): Inv
   }
 }
 
-/** What the manifest says of the tree; undefined where it says nothing. */
+/** Returns the counts from a manifest's inventory, or undefined if it has none. */
 export function recordedCounts(inventory: Inventory | undefined): Counts | undefined {
   const tree = inventory?.['tree']
   return tree && (Object.fromEntries(Object.entries(tree).map(([name, value]) => [name, Number(value)])) as unknown as Counts)

@@ -1,4 +1,4 @@
-/** What a restore would change in a live tree: the point beside what stands there. Reads, and changes nothing. */
+/** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { readChunks } from '../../process/local-files.ts'
 import type { Difference } from '../driver.ts'
@@ -16,7 +16,7 @@ export type Change =
   | { change: 'changed'; wanted: Entry; there: Entry; why: string }
   | { change: 'same'; wanted: Entry; there: Entry }
   | { change: 'removed'; there: Entry }
-  /** The source leaves it out for what it holds: a restore leaves it where it is. */
+  /** The file is missing from the recovery point because backups omit it, for example as a secret. A restore does not delete it. */
   | { change: 'kept'; there: Entry }
 
 export interface Comparing {
@@ -28,7 +28,7 @@ export interface Comparing {
   entries: AsyncIterable<Entry>
 }
 
-/** In the order of a walk; the root itself is not among them. */
+/** Yields the changes in walk order, excluding the root directory. */
 export async function* changesOf({ root, selection, recorded, picks, entries }: Comparing): AsyncGenerator<Change> {
   const live = (await lookAt(root, '.')) ? statTree(root, selection) : nothing()
   const there = only(live, ({ path }) => path !== '.' && picks.takes(path))
@@ -55,7 +55,9 @@ async function* only(entries: AsyncIterable<Entry>, fits: (entry: Entry) => bool
   for await (const entry of entries) if (fits(entry)) yield entry
 }
 
-/** In words; undefined where a restore would change nothing. Its time alone is no difference. */
+/**
+ * Describes how a live entry differs from the index, or returns undefined if it does not. A different modification time alone is ignored.
+ */
 async function differs(root: string, wanted: Entry, there: Entry): Promise<string | undefined> {
   const shared = wanted.type === 'hard link'
   if ((shared ? 'file' : wanted.type) !== there.type) return `a ${there.type} instead of a ${shared ? 'file' : wanted.type}`
@@ -66,7 +68,7 @@ async function differs(root: string, wanted: Entry, there: Entry): Promise<strin
     return `owner ${there.uid}:${there.gid} instead of ${wanted.uid}:${wanted.gid}`
   if (wanted.type !== 'file') return undefined
   if (wanted.size !== there.size) return `${there.size} bytes instead of ${wanted.size}`
-  // As rsync does it: one that has kept its size and its time to the nanosecond is taken for the same.
+  // Like rsync, assume that the content is unchanged if the size and the modification time (in nanoseconds) are equal.
   if (wanted.mtime === there.mtime) return undefined
   return (await digestBelow(root, there)) === wanted.blake3 ? undefined : 'other contents'
 }
@@ -123,12 +125,12 @@ export async function differenceOf(comparing: Comparing, target: string): Promis
   return difference
 }
 
-/** Nothing in the root is left alone by the source: it may be replaced as a whole. */
+/** True if the restore has no existing files to keep, so that it can replace the root directory with a rename. */
 export async function isWhole(comparing: Comparing): Promise<boolean> {
   const passed = nothingPassed()
   let all = 0
   for await (const _ of statTree(comparing.root, EVERYTHING, passed)) all += 1
-  // The root itself is one of them.
+  // Start at 1, because `all` includes the root directory and the changes do not.
   let seen = 1
   for await (const { change } of changesOf(comparing)) {
     if (change === 'kept') return false

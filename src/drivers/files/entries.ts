@@ -1,4 +1,4 @@
-/** The index of a tree: one line of JSON for each of its files and folders, in the order of a walk. */
+/** Formats, parses and joins the index of a directory tree, which has one JSON line per file or directory in walk order. */
 import type { BigIntStats } from 'node:fs'
 import { type BytePath, fromBytes, fromText, toBytes } from './names.ts'
 import type { Member, MemberType } from './tar-header.ts'
@@ -13,7 +13,7 @@ export interface Entry {
   mtime: string
   target?: BytePath
   attributes?: string
-  /** BLAKE3 of the content of a file, where it was read. */
+  /** BLAKE3 hash of the file's content. Absent if the content was not read. */
   blake3?: string
 }
 
@@ -32,7 +32,7 @@ export function entryOf({ path, type, mode, uid, gid, size, mtime, target, attri
   }
 }
 
-/** The same without its content, of what stands on the disk. */
+/** Builds an entry from `lstat` data, without a content hash. */
 export function entryOfStat(path: BytePath, type: MemberType, stat: BigIntStats, target?: BytePath): Entry {
   return {
     path,
@@ -46,7 +46,7 @@ export function entryOfStat(path: BytePath, type: MemberType, stat: BigIntStats,
   }
 }
 
-/** `1795293095.5`: without zeros that say nothing. */
+/** Removes trailing zeros from the fraction, giving for example `1795293095.5`. */
 function plainTime(mtime: string): string {
   return mtime.includes('.') ? mtime.replace(/\.?0+$/, '') : mtime
 }
@@ -56,7 +56,7 @@ export function timeOf(nanoseconds: bigint): string {
   return plainTime(`${sign}${whole / 1_000_000_000n}.${String(whole % 1_000_000_000n).padStart(9, '0')}`)
 }
 
-/** A name that is no UTF-8 stands there as base64 of its bytes. */
+/** Encodes a path as a JSON field. A path that is not valid UTF-8 is stored in base64, and `Base64` is appended to the field name. */
 function nameFields(field: string, path: BytePath | undefined): Record<string, string> {
   if (path === undefined) return {}
   const bytes = toBytes(path)
@@ -87,7 +87,7 @@ export function entryIn(line: string): Entry {
   return target === undefined ? entry : { ...entry, target }
 }
 
-/** Constant memory, however long the index is. */
+/** Parses an index stream in constant memory. */
 export async function* readEntries(stream: AsyncIterable<Buffer>): AsyncGenerator<Entry> {
   let rest = Buffer.alloc(0)
   for await (const chunk of stream) {

@@ -1,4 +1,6 @@
-/** Fills a folder with a point or a part of it: what comes out of the archive is held to the index, member by member. */
+/**
+ * Extracts all or selected paths of a recovery point into a scratch or staging directory, and checks each archive member against the index.
+ */
 import { createReadStream } from 'node:fs'
 import { rm, rmdir } from 'node:fs/promises'
 import { Readable } from 'node:stream'
@@ -25,7 +27,7 @@ export interface Point {
 
 export const entriesIn = (file: string): AsyncGenerator<Entry> => readEntries(createReadStream(file, { highWaterMark: 256 * 1024 }))
 
-/** Writes the point's index to a file; throws INTEGRITY where it is not the one that the manifest names. */
+/** Downloads the index to `file`. Throws INTEGRITY if its digest differs from the manifest. */
 export async function fetchIndex({ manifest, source, gpg, context }: Point, file: string): Promise<void> {
   context.onProgress({ phase: 'index' })
   const artifact = artifactOf(manifest, 'index')
@@ -43,7 +45,7 @@ export async function fetchIndex({ manifest, source, gpg, context }: Point, file
     })
 }
 
-/** The index as it is stored, for a look that leaves nothing on the disk. */
+/** Streams the index from the repository without writing it to disk. */
 export async function* indexOf({ manifest, source, gpg, context }: Point): AsyncGenerator<Entry> {
   const artifact = artifactOf(manifest, 'index')
   try {
@@ -57,7 +59,7 @@ export const recordedDigest = (manifest: Manifest): string | undefined => manife
 
 const toFile = (file: string): Command => ({ program: 'dd', args: [`of=${file}`, 'bs=1M', 'iflag=fullblock', 'status=none'] })
 
-/** Extracts what is picked into the folder, which exists. */
+/** Extracts the selected paths into `folder`, which must exist. */
 export async function fillTree(point: Point, indexFile: string, folder: string, picks: Picks): Promise<void> {
   const { manifest, source, gpg, context } = point
   const artifact = artifactOf(manifest, 'tree')
@@ -73,7 +75,7 @@ export async function fillTree(point: Point, indexFile: string, folder: string, 
   for (const path of picks.helpers) await removeHelper(folder, path, picks)
 }
 
-/** With the folders above it that nobody asked for. */
+/** Removes a file that was extracted only as a hard link target, and its unselected parent directories if they are empty. */
 async function removeHelper(folder: string, path: BytePath, { takes }: Picks): Promise<void> {
   await rm(pathBelow(folder, path))
   for (const above of ancestorsOf(path).reverse()) {
@@ -84,7 +86,7 @@ async function removeHelper(folder: string, path: BytePath, { takes }: Picks): P
   }
 }
 
-/** Progress is told after so many bytes. */
+/** Progress is reported after this many bytes. */
 const TELL_BYTES = 8 * 1024 * 1024
 
 async function* held(stream: Readable, indexFile: string, { takes }: Picks, context: DriverContext): AsyncGenerator<Buffer> {
@@ -121,7 +123,7 @@ const FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 'target',
 
 const same = (one: Entry, other: Entry): boolean => FIELDS.every((field) => one[field] === other[field])
 
-/** The stream behind the programs; the stream itself where there are none. */
+/** Pipes the stream through the commands. Returns it unchanged if there are none. */
 function opened(stream: Readable, commands: Command[], signal: AbortSignal): Readable {
   return commands.length === 0 ? stream : startChain(commands, { stdin: stream, signal }).stdout
 }

@@ -1,4 +1,4 @@
-/** The git repository that a root is in: what stands committed at a backup, and a commit of it where that is wanted. */
+/** Records the state of the git repository that contains the source, and optionally commits and pushes changes before a backup. */
 import { readFile, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join, relative } from 'node:path'
@@ -16,7 +16,7 @@ import { matchAbove } from './patterns.ts'
 export interface GitState {
   commit: string
   branch: string
-  /** Paths below the root that are not as they were committed. */
+  /** Number of paths under the source root with uncommitted changes. */
   changed: number
 }
 
@@ -25,11 +25,14 @@ const TIMEOUT_MS = 120_000
 interface Repository {
   root: string
   top: string
-  /** Whoever owns the folder: git refuses others, and objects made by root would be closed to them. */
+  /**
+   * The owner of the directory, if the worker runs as root. Git refuses other users, and the owner could not modify objects that root
+   * created.
+   */
   user: string | undefined
 }
 
-/** Undefined where the root is in no git repository, or git is not installed. */
+/** Returns undefined if `root` is not in a git repository, or if git is not installed. */
 export async function repositoryOf(root: string, signal: AbortSignal): Promise<Repository | undefined> {
   const user = process.getuid?.() === 0 ? await ownerOf(root, signal) : undefined
   const found = await run(git({ root, user }, ['rev-parse', '--show-toplevel']), { accept: [0, 128], signal, timeoutMs: TIMEOUT_MS }).catch(
@@ -51,7 +54,7 @@ async function ownerOf(root: string, signal: AbortSignal): Promise<string | unde
 const git = ({ root, user }: Pick<Repository, 'root' | 'user'>, args: string[], more: Partial<Command> = {}): Command => ({
   program: 'git',
   args: ['-C', root, '--literal-pathspecs', ...args],
-  // Nobody is there to be asked.
+  // Disable prompts, because backups run unattended.
   env: { GIT_TERMINAL_PROMPT: '0', GIT_SSH_COMMAND: 'ssh -o BatchMode=yes', GIT_OPTIONAL_LOCKS: '0', LC_ALL: 'C' },
   ...(user !== undefined && { user }),
   ...more,
@@ -67,7 +70,7 @@ export async function stateOf(repository: Repository, signal: AbortSignal): Prom
   }
 }
 
-/** Paths from the root that are changed, new or gone, as bytes. */
+/** Returns the modified, new and deleted paths, relative to the source root. */
 async function changedIn(repository: Repository, signal: AbortSignal): Promise<BytePath[]> {
   const args = ['status', '--porcelain=v1', '-z', '--untracked-files=all', '--no-renames', '--', '.']
   const { stdout, truncated } = await run(git(repository, args), { signal, timeoutMs: TIMEOUT_MS })
@@ -82,11 +85,11 @@ async function changedIn(repository: Repository, signal: AbortSignal): Promise<B
 }
 
 export interface Committed {
-  /** What was not committed, and why. */
+  /** Files that were not committed because of secrets, and a failed push. */
   warnings: string[]
 }
 
-/** Commits what of the source is changed, and pushes where that is wanted. Nothing to commit is no error. */
+/** Commits the changed files that belong to the source, if any, and pushes if `git.push` is set. */
 export async function commitTree(config: FilesSourceConfig, repository: Repository, id: string, signal: AbortSignal): Promise<Committed> {
   const { message, push } = config.git
   const { wanted, secrets } = await sorted(config, await changedIn(repository, signal))
@@ -110,13 +113,13 @@ export async function commitTree(config: FilesSourceConfig, repository: Reposito
   return { warnings }
 }
 
-/** Where nobody told git who commits there, Holdfast says that it does. */
+/** Returns git options that set Holdfast as the committer, unless `user.email` is configured. */
 async function identity(repository: Repository, signal: AbortSignal): Promise<string[]> {
   const { exitCode } = await run(git(repository, ['config', 'user.email']), { accept: [0, 1], signal, timeoutMs: TIMEOUT_MS })
   return exitCode === 0 ? [] : ['-c', 'user.name=Holdfast', '-c', `user.email=holdfast@${hostname()}`]
 }
 
-/** A remote is a place where a secret can never be taken back from: by the same rules as the backup's. */
+/** Splits the paths into files to commit and files with secrets, by the same rules as the backup. A pushed secret cannot be taken back. */
 async function sorted(config: FilesSourceConfig, paths: readonly BytePath[]): Promise<{ wanted: BytePath[]; secrets: BytePath[] }> {
   const selection = selectionOf({ ...config, maxAge: undefined, minAge: undefined })
   const wanted: BytePath[] = []
@@ -135,7 +138,7 @@ function aboveLeftOut(selection: ReturnType<typeof selectionOf>, path: BytePath)
   return words.slice(1).some((_, index) => selection.leftOut(words.slice(0, index + 1).join('/'), 'folder') !== undefined)
 }
 
-/** What is too large to be looked at as a whole is not committed either. */
+/** A file that is too large to scan in memory also counts as a secret, so it is not committed. */
 async function holdsSecret(file: string): Promise<boolean> {
   const found = await stat(file).catch(() => undefined)
   if (!found?.isFile()) return false

@@ -1,4 +1,7 @@
-/** GPG for teams that have it: a stage around tar, inside of the usual envelope, so that nothing else has to know of it. */
+/**
+ * Optional GPG encryption of the archive and index. It is applied inside the repository's own encryption, so other modules need no GPG
+ * support.
+ */
 import type { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
@@ -8,7 +11,7 @@ import type { FilesSourceConfig } from './config.ts'
 
 type Gpg = NonNullable<FilesSourceConfig['gpg']>
 
-/** Stands on an artifact whose plain bytes are a GPG message. */
+/** Fields that mark an artifact whose content is a GPG message. */
 export interface InnerEncryption {
   inner: 'gpg'
   innerRecipients: string[]
@@ -22,7 +25,7 @@ const command = ({ home }: Pick<Gpg, 'home'>, args: string[]): Command => ({
 
 export const encryptCommand = (gpg: Gpg): Command =>
   command(gpg, [
-    // Whoever configures a recipient trusts it; zstd has compressed more than GPG would.
+    // A configured recipient is trusted. GPG's compression is disabled, because zstd has already compressed the data.
     ...['--trust-model', 'always', '--compress-algo', 'none', '--encrypt'],
     ...gpg.recipients.flatMap((recipient) => ['--recipient', recipient]),
   ])
@@ -30,18 +33,18 @@ export const encryptCommand = (gpg: Gpg): Command =>
 export const decryptCommand = (gpg: Pick<Gpg, 'home'>): Command => command(gpg, ['--decrypt'])
 export const lookCommand = (gpg: Gpg, recipient: string): Command => command(gpg, ['--list-keys', '--', recipient])
 
-/** The bytes as they are stored: encrypted where the source wants it. */
+/** Compresses and encrypts the stream if `gpg` is configured. Otherwise returns it unchanged. */
 export function wrapped(stream: Readable, gpg: Gpg | undefined, signal: AbortSignal): { stream: Readable; chain?: Chain } {
   if (!gpg) return { stream }
   const chain = startChain([{ program: 'zstd', args: ['-q', '-3', '-c'] }, encryptCommand(gpg)], { stdin: stream, signal })
   return { stream: chain.stdout, chain }
 }
 
-/** The programs that undo it. */
+/** Returns the commands that decrypt and decompress an artifact, or an empty list if it is not GPG-encrypted. */
 export const unwrapping = (artifact: Artifact, gpg: Gpg | undefined): Command[] =>
   artifact['inner'] === 'gpg' ? [decryptCommand(gpg ?? {}), { program: 'zstd', args: ['-q', '-d', '-c'] }] : []
 
-/** What gpg says where the key is not in the keyring, as the refusal that it is. */
+/** Converts a GPG decryption failure to KEY_MISSING. Returns other errors unchanged. */
 export function keyProblem(error: unknown, artifact: Artifact): unknown {
   if (!(error instanceof HoldfastError) || !/No secret key|decryption failed/.test(error.message)) return error
   const recipients = String(artifact['innerRecipients'] ?? '')

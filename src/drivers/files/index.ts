@@ -1,4 +1,4 @@
-/** Files and configuration: a folder as one tar stream with an index of its own, restored and compared file by file. */
+/** The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores file by file. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { capture } from './capture.ts'

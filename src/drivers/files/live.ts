@@ -1,4 +1,4 @@
-/** A restore in the place of a live tree: filled in beside it, compared, then put there. */
+/** Restores a directory tree in place: stages the recovery point, checks it, and then swaps it in. */
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -40,7 +40,7 @@ export function createLive(config: FilesSourceConfig): LiveRestore {
   }
 }
 
-/** What the restore would change; the live tree is only read. */
+/** Reports what a restore would change, without modifying the live tree. */
 export async function diff(
   config: FilesSourceConfig,
   manifest: Manifest,

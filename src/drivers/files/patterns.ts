@@ -1,19 +1,19 @@
-/**
- * Globs as people know them from .gitignore: without a slash a pattern is the name of something at any depth, with one
- * it is a path from the root. What matches a folder holds for all that is in it.
- */
 import picomatch from 'picomatch'
 import { asText, type BytePath, parentOf } from './names.ts'
 
+/**
+ * Globs in the style of .gitignore. A pattern without a slash matches a name at any depth, and a pattern with a slash matches a path from
+ * the root. A match on a directory applies to all its contents.
+ */
 export interface Patterns {
   readonly texts: readonly string[]
-  /** The first pattern that the path itself matches. */
+  /** Returns the first pattern that matches the path itself, ignoring its ancestors. */
   match(path: BytePath): string | undefined
-  /** Whether something below the folder could match that is not matched by a folder above it. */
+  /** True if a pattern could match a path inside the directory, so that a walk must enter it. */
   reaches(folder: BytePath): boolean
 }
 
-// Names may have lines: to `**` they would end at the first.
+// Names may contain newlines. Without the `s` flag, `**` would stop at the first one.
 const OPTIONS = { dot: true, flags: 's', nonegate: true } as const
 
 export function patternsOf(texts: readonly string[]): Patterns {
@@ -32,7 +32,7 @@ export function patternsOf(texts: readonly string[]): Patterns {
   }
 }
 
-/** The first pattern that the path matches, or a folder above it. */
+/** Returns the first pattern that matches the path or one of its ancestors. */
 export function matchAbove(patterns: Patterns, path: BytePath): string | undefined {
   for (let at = path; at !== '.'; at = parentOf(at)) {
     const found = patterns.match(at)

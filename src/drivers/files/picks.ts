@@ -1,22 +1,22 @@
-/** Which members of a point a restore takes: all, or those that were chosen with what they cannot stand without. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Entry } from './entries.ts'
 import { ancestorsOf, type BytePath } from './names.ts'
 import { matchAbove, patternsOf } from './patterns.ts'
 
+/** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
 export interface Picks {
-  /** It was asked for; not only needed by what was. */
+  /** True if the path was requested. In contrast, `takes` also accepts parent directories and hard link targets. */
   chosen(path: BytePath): boolean
   takes(path: BytePath): boolean
-  /** Everything was asked for. */
+  /** True if the whole recovery point was requested. */
   whole: boolean
-  /** Taken only because a chosen name shares its file with them: removed again once that is there. */
+  /** Paths that are extracted only because a requested hard link refers to them. They are removed after the extraction. */
   helpers: ReadonlySet<BytePath>
 }
 
 export const EVERYTHING_PICKED: Picks = { chosen: () => true, takes: () => true, whole: true, helpers: new Set() }
 
-/** Throws NOT_FOUND where a pattern matches nothing of the point. */
+/** Resolves the requested patterns against the index. Throws NOT_FOUND if a pattern matches no path. */
 export async function picksOf(parts: readonly string[] | undefined, index: () => AsyncIterable<Entry>): Promise<Picks> {
   if (parts === undefined) return EVERYTHING_PICKED
   const patterns = patternsOf(parts)
@@ -40,8 +40,8 @@ export async function picksOf(parts: readonly string[] | undefined, index: () =>
 }
 
 /**
- * The entries of a point as they are once the picks are restored: where the first name of a shared file was not chosen,
- * the first that was holds the file.
+ * Yields the index entries as they should appear after a partial restore. If the target of a hard link was not requested, the first
+ * requested link becomes the regular file.
  */
 export async function* picked(entries: AsyncIterable<Entry>, { takes, helpers }: Picks): AsyncGenerator<Entry> {
   const first = new Map<BytePath, Entry>()

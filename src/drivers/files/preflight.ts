@@ -1,4 +1,4 @@
-/** Whether a capture of this source can succeed, before it is begun. Changes nothing. */
+/** Read-only checks before a backup of files: GNU tar, the selected files, GPG keys and the git repository. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
@@ -10,7 +10,7 @@ import { nothingPassed, statTree } from './walk.ts'
 
 type Finding = Preflight['findings'][number]
 
-/** So many files are looked at: a tree of millions is walked once, by the capture itself. */
+/** The preflight stops after this many files, so that a large tree is not walked twice. */
 const LOOK_AT = 50_000
 
 export async function preflight(config: FilesSourceConfig, context: DriverContext): Promise<Preflight> {
@@ -46,7 +46,7 @@ async function tarVersion(signal: AbortSignal): Promise<string> {
   })
 }
 
-/** Not required: what is left of a lost folder is backed up too, before it is restored over. */
+/** This check is not required, because the safety backup must succeed even if the directory has lost all its files. */
 function selected({ root }: FilesSourceConfig, files: number, all: boolean): Finding {
   const ok = files > 0
   return {
@@ -59,7 +59,7 @@ function selected({ root }: FilesSourceConfig, files: number, all: boolean): Fin
   }
 }
 
-/** A pattern that matches nothing is a misspelt name, or a file that is gone. */
+/** An `include` pattern without matches usually means a typo or a deleted file. */
 function unmatched({ include = [] }: FilesSourceConfig, matched: ReadonlySet<string>): Finding | undefined {
   const empty = include.filter((pattern) => !matched.has(pattern))
   if (include.length === 0) return undefined

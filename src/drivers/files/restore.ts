@@ -1,4 +1,4 @@
-/** A point in a folder of its own: nothing of the live tree is touched, and nobody but the worker's user may enter. */
+/** Restores files to a private scratch directory or to the directory given by `--into`, without touching the live tree. */
 import { basename, dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -48,7 +48,9 @@ export async function restoreScratch(
   }
 }
 
-/** Into a folder of the operator's choice: filled beside it, compared, then put there. It is theirs: a discard leaves it alone. */
+/**
+ * Stages and checks the files, then moves them into the operator's directory. Discarding the instance later does not delete that directory.
+ */
 async function restoreInto(
   config: FilesSourceConfig,
   point: Point,
@@ -66,7 +68,7 @@ async function restoreInto(
   const { token } = await fillAside(point, place, choice)
   try {
     await swapIn(goal, manifest, { confirm: fingerprintOf(place), token }, { context, source, dir, choice })
-    // A second try of this restore finds the folder as it should be: it needs no note.
+    // The marker is not needed here, because a retry sees that the directory already has the right contents.
     await removeNote(place, basename(dir))
   } catch (error) {
     await removeAside(await placeOf(into), manifest.id)
@@ -78,7 +80,10 @@ async function restoreInto(
   }
 }
 
-/** What is over the live tree is confirmed first, and backed up: not by this door. */
+/**
+ * Rejects a relative path, and a destination that overlaps the live tree. Overwriting the live tree requires a restore in place, with
+ * confirmation and a safety backup.
+ */
 async function refuseLive(config: FilesSourceConfig, into: string, { root }: Place): Promise<void> {
   const live = (await placeOf(config.root)).root
   const within = (path: string, folder: string) => path === folder || path.startsWith(folder === '/' ? '/' : `${folder}/`)

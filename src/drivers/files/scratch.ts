@@ -1,12 +1,11 @@
-/** What is where in the folder of a restored tree. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 
 export { makeOwnFolder as makeScratch, removeOwnFolder as removeScratch } from '../common/own-folder.ts'
 
-/** The restored tree, with the modes that it had: others stay out of the folder around it. */
+/** Returns the path of the restored tree. The tree keeps its original permissions, and the private parent `dir` keeps other users out. */
 export const treeIn = (dir: string): string => join(dir, 'tree')
-/** What it has to be, as the point says. */
+/** Returns the path of the downloaded index. */
 export const indexIn = (dir: string): string => join(dir, 'index.jsonl')
 
 export async function makeTree(dir: string): Promise<string> {

@@ -1,4 +1,3 @@
-/** The omission reasons for files that look like secrets. */
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
 import { type FilesSourceConfig, SECRET_NAMES } from './config.ts'
 

@@ -1,4 +1,7 @@
-/** What looks like a secret in a file: few rules, and such as hardly anything else fits. They name themselves, never what they found. */
+/**
+ * Detects secrets in files, and defines the reasons for omitting such files. The rules are narrow to avoid false positives, and results
+ * never contain the matched text.
+ */
 
 export interface SecretRule {
   name: string
@@ -24,19 +27,19 @@ export const SECRET_RULES: readonly SecretRule[] = [
   { name: 'SendGrid key', pattern: /(?<![A-Za-z0-9])SG\.[A-Za-z0-9_-]{22}\.[A-Za-z0-9_-]{43}(?![A-Za-z0-9_-])/ },
 ]
 
-/** What one of them begins with: found four times as fast, and most files have none of it. */
+/** A prefilter that is about four times as fast as the full rules. Most files do not match it. */
 const BEGINNING =
   /-----BEGIN |AGE-SECRET-KEY-1|A[KS]IA|[Ss][Ee][Cc][Rr][Ee][Tt]|gh[pousr]_|github_pat_|glpat-|xox[abeprs]-|[sr]k_live_|AIza|hv[sb]\.|npm_|pypi-AgEI|SG\./
 
-/** The name of the first rule that the text fits. */
+/** Returns the name of the first rule that matches the text. */
 export function secretIn(text: string): string | undefined {
   return BEGINNING.test(text) ? SECRET_RULES.find(({ pattern }) => pattern.test(text))?.name : undefined
 }
 
-/** So much of what came before is looked at again, as a secret may lie across two pieces. */
+/** This many bytes of the previous chunk are scanned again, because a secret may span two chunks. */
 const OVERLAP = 256
 
-/** Looks at a file piece by piece. */
+/** Scans a file for secrets, chunk by chunk. */
 export class SecretScan {
   #tail = ''
   #found: string | undefined

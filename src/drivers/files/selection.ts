@@ -1,4 +1,4 @@
-/** Which files of the root belong to the source: what is included, but for what is excluded, is a secret by its name, or has another age. */
+/** Decides which files belong to a source (by include and exclude patterns, secret names and age), and walks the tree to list them. */
 import { excludedBy, type OmissionReason } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
 import { seconds } from '../../core/duration.ts'
@@ -9,23 +9,23 @@ import { secretName } from './secret-omissions.ts'
 import type { MemberType } from './tar-header.ts'
 
 export interface Selection {
-  /** Undefined where everything is included. */
+  /** Undefined if all paths are included. */
   include: Patterns | undefined
-  /** Why the path is left out with all that is below it; undefined where it is not. */
+  /** Returns why the path and its descendants are omitted, or undefined if they are not. `own` means that a restore created the path. */
   leftOut(path: BytePath, type: MemberType): 'excluded' | 'own' | 'secret' | undefined
   /** The reason to record if `leftOut` returns `secret`. */
   secretName: OmissionReason
-  /** Whether the contents of the file are looked at for secrets. */
+  /** True if the file's content must be scanned for secrets. */
   scanned(path: BytePath): boolean
-  /** Modified between these moments, in nanoseconds since 1970. */
+  /** The accepted range of modification times, in nanoseconds since the Unix epoch. */
   age: { from?: bigint; to?: bigint } | undefined
 }
 
-/** What Holdfast itself puts into a root while it restores: never part of a source. */
+/** Matches the directories that a restore creates inside a root. They are never backed up. */
 const OWN = /^\.holdfast_(restore|pre_restore)_[^/]*(\/|$)/
 export const ownName = (kind: 'restore' | 'pre_restore', rest: string): string => `.holdfast_${kind}_${rest}`
 
-/** Everything of a tree: what a restored one is compared by. */
+/** Selects all files. Used to compare a restored tree with its index. */
 export const EVERYTHING: Selection = {
   include: undefined,
   leftOut: () => undefined,
@@ -47,7 +47,8 @@ export function selectionOf({ include, exclude, secrets, maxAge, minAge }: Confi
     leftOut(path, type) {
       if (excluded.match(path) !== undefined) return 'excluded'
       if (OWN.test(asText(path))) return 'own'
-      // A folder may well be called .env: what is in it is looked at by its own names.
+      // Secret names do not apply to directories, such as a virtual environment called `.env`. The files inside are checked by their own
+      // names.
       if (type === 'folder' || secret.match(path) === undefined) return undefined
       return matchAbove(allowed, path) === undefined ? 'secret' : undefined
     },

@@ -1,11 +1,10 @@
-/** Whether a point has room where it is to be restored. */
 import { statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { recordedCounts } from './count.ts'
 
-/** What the files of a point take, and something for each of them. */
+/** Throws SPACE_SHORT unless the file system has room for the recovery point, plus 4 KiB per file and directory. */
 export async function requireSpace(folder: string, manifest: Manifest): Promise<void> {
   const counts = recordedCounts(manifest.inventory)
   const wanted = manifest.sizeBytes + 4096 * ((counts?.files ?? 0) + (counts?.folders ?? 0))

@@ -1,7 +1,3 @@
-/**
- * Files put into a live tree one by one: each appears under its name in one step, what it replaces is kept, and what was
- * done before a kill is found done.
- */
 import { constants } from 'node:fs'
 import { chmod, chown, copyFile, link, lstat, mkdir, readlink, rename, rmdir, symlink } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
@@ -13,11 +9,11 @@ import { isGone } from './walk.ts'
 
 export interface FileSwap {
   root: string
-  /** Holds what is wanted, and loses it to the root. */
+  /** The staged tree. Files are moved from here to `root`. */
   tree: string
-  /** Gets what is replaced and removed. */
+  /** The directory that receives replaced and removed files. */
   kept: string
-  /** Whether what is in the root only goes. */
+  /** If true, removes files that are not in the recovery point. */
   remove: boolean
   signal: AbortSignal
   onDone(done: number): void
@@ -29,12 +25,16 @@ export interface Done {
   removed: number
 }
 
-/** A folder that stays gets the mode and owner that it had. */
+/** Applies the entry's mode to an existing path, and also its owner if the worker runs as root. */
 export async function dress(path: string, { mode, uid, gid }: Entry): Promise<void> {
   if (process.getuid?.() === 0) await chown(path, uid, gid)
   await chmod(path, mode)
 }
 
+/**
+ * Moves staged files into the live tree with one atomic rename each, and keeps the old versions. Idempotent, so a retry continues after a
+ * crash.
+ */
 export async function swapFiles(changes: AsyncIterable<Change>, swap: FileSwap): Promise<Done> {
   const done: Done = { added: 0, changed: 0, removed: 0 }
   const emptied: Entry[] = []
@@ -50,7 +50,7 @@ export async function swapFiles(changes: AsyncIterable<Change>, swap: FileSwap):
     done[one.change] += 1
     swap.onDone(done.added + done.changed + done.removed)
   }
-  // What they held is gone by now, but for what is none of the source's.
+  // Remove directories last, deepest first. A directory that still has files outside the selection is not removed.
   for (const folder of emptied.reverse()) if (await removeEmpty(swap, folder)) done.removed += 1
   return done
 }
@@ -58,7 +58,7 @@ export async function swapFiles(changes: AsyncIterable<Change>, swap: FileSwap):
 async function put(swap: FileSwap, wanted: Entry, there: Entry | undefined): Promise<void> {
   const [from, to] = [pathBelow(swap.tree, wanted.path), pathBelow(swap.root, wanted.path)]
   const isThere = await lstat(from).catch(ifMissing(undefined))
-  // Another part of the tree has brought it already, or an earlier try has.
+  // The entry was already moved, with its parent directory or by an earlier attempt.
   if (!isThere) return
   if (wanted.type === 'folder' && there?.type === 'folder') return dress(to, wanted)
   if (there) await keepBehind(swap, wanted, there)
@@ -75,14 +75,17 @@ async function put(swap: FileSwap, wanted: Entry, there: Entry | undefined): Pro
   })
 }
 
-/** A file keeps its name until the new one has it; what is of another kind has to make room first. */
+/**
+ * Saves the entry that is about to be replaced. A file is hard-linked, so that its path never disappears. If either side is a directory,
+ * the old entry must be moved away instead.
+ */
 async function keepBehind(swap: FileSwap, wanted: Entry, there: Entry): Promise<void> {
   if (there.type === 'folder' || wanted.type === 'folder') return keepAway(swap, there.path)
   const to = await placeFor(swap, there.path)
   const from = pathBelow(swap.root, there.path)
   await link(from, to).catch(async (error: NodeJS.ErrnoException) => {
     if (error.code === 'EEXIST') return
-    // Some file systems and some kernels allow no second name: then it is a copy.
+    // Some file systems and kernel settings forbid hard links, so fall back to a copy.
     if (there.type === 'link') return symlink(await readlink(from, { encoding: 'buffer' }), to)
     if (there.type !== 'file') return keepAway(swap, there.path)
     await copyFile(from, to, constants.COPYFILE_FICLONE)
@@ -92,19 +95,19 @@ async function keepBehind(swap: FileSwap, wanted: Entry, there: Entry): Promise<
 
 async function keepAway(swap: FileSwap, path: BytePath): Promise<void> {
   const to = await placeFor(swap, path)
-  // The folder that it was in may have gone before it.
+  // The path may already have been moved with its parent directory.
   await rename(pathBelow(swap.root, path), to).catch((error: unknown) => {
     if (!isGone(error)) throw error
   })
 }
 
-/** Where something is kept, with the folders above it. */
+/** Returns the location for `path` in the `kept` directory, and creates its parents. */
 async function placeFor(swap: FileSwap, path: BytePath): Promise<string> {
   await keepFolder(swap, parentOf(path))
   return pathBelow(swap.kept, path)
 }
 
-/** What is kept is as closed to others as it was. */
+/** Creates a directory under `kept` with the original permissions, so that the old files are not exposed to other users. */
 async function keepFolder({ kept, root }: FileSwap, folder: BytePath): Promise<void> {
   if (folder === '.' || (await mkdir(pathBelow(kept, folder), { recursive: true })) === undefined) return
   for (let at = folder; at !== '.'; at = parentOf(at)) {

@@ -1,4 +1,4 @@
-/** Puts in its place what was filled in beside it: by one rename, or file by file. What happened before a kill is found again. */
+/** Moves a staged tree into its destination, as a whole directory or file by file. A journal lets a retry resume after a crash. */
 import { lstat, mkdir, stat } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -32,7 +32,7 @@ import {
   writeSwapping,
 } from './target.ts'
 
-/** Where a restore goes, and what of what is there already belongs to it. */
+/** The destination of a restore, and the selections that decide which existing files it may remove. */
 export interface Goal {
   root: string
   selection: Selection
@@ -40,7 +40,9 @@ export interface Goal {
   recorded: Selection
 }
 
-/** Over a live folder what is not in the point goes, but a single file is asked for by itself. */
+/**
+ * Returns the restore mode. By default, a full restore removes files that are not in the recovery point, and a partial restore keeps them.
+ */
 export const modeOf = ({ mode, parts }: RestoreChoice): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
 
 export interface Confirmed {
@@ -83,7 +85,10 @@ async function requireToken(dir: string, token: string | undefined): Promise<voi
   if (token !== undefined && found !== token) throw madeAgain(dir)
 }
 
-/** By one rename where all of the root belongs to the source and its name is free to be taken; else what is not the source's stays. */
+/**
+ * Chooses `rename` if the root directory can be replaced as a whole. Otherwise chooses `files`, which preserves files outside the
+ * selection.
+ */
 async function wayOf(goal: Goal, place: Place, dir: string, choice: RestoreChoice): Promise<Pick<Swapping, 'how' | 'kept'>> {
   const kept = await keptName(place)
   const comparing = await comparingOf(goal, dir, choice)
@@ -96,7 +101,7 @@ async function wayOf(goal: Goal, place: Place, dir: string, choice: RestoreChoic
 export async function requireEmpty({ root, stat: there }: Place, comparing: Comparing): Promise<void> {
   if (!there) return
   for await (const { change } of changesOf(comparing)) {
-    // What is the same came from an earlier try of this very restore.
+    // Identical files are allowed, because an earlier attempt of this restore may have written them.
     if (change === 'added' || change === 'same') continue
     throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${root}: it is not empty`, {
       object: root,
@@ -110,7 +115,10 @@ async function comparingOf({ root, selection, recorded }: Goal, dir: string, { p
   return { root, selection, recorded, picks: await picksOf(parts, entries), entries: entries() }
 }
 
-/** Between the two renames nothing stands under the name: a kernel's exchange of two names is not to be had from here. */
+/**
+ * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to exchange two paths
+ * atomically.
+ */
 async function renameWhole({ root }: Place, dir: string, { kept, confirmed }: Swapping, run: string): Promise<void> {
   if (!(await lstat(treeIn(dir)).catch(ifMissing(undefined)))) return
   const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
@@ -157,7 +165,7 @@ async function renameEach(
   await makeNote(kept, run)
 }
 
-/** The root is the first of its index. */
+/** Applies the mode and owner of the first index entry, which is the root directory. */
 async function dressRoot(root: string, dir: string): Promise<void> {
   for await (const entry of entriesIn(indexIn(dir))) return dress(root, entry)
 }

@@ -1,9 +1,11 @@
-/** GNU tar as it is called here: names as bytes, owners as numbers, attributes, ACLs and holes kept. */
 import type { Command } from '../../process/command.ts'
 
 const ATTRIBUTES = ['--acls', '--xattrs', '--xattrs-include=*']
 
-/** Writes what it is told on its input, names parted by zero bytes, and nothing below them. */
+/**
+ * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves numeric owners,
+ * extended attributes, ACLs and sparse files.
+ */
 export function createCommand(root: string): Command {
   return {
     program: 'tar',
@@ -11,7 +13,7 @@ export function createCommand(root: string): Command {
       '--create',
       '--file=-',
       '--format=pax',
-      // Times of reading would make two archives of the same tree unlike.
+      // Access and change times would make two archives of the same tree differ.
       '--pax-option=delete=atime,delete=ctime',
       '--numeric-owner',
       ...ATTRIBUTES,
@@ -24,12 +26,12 @@ export function createCommand(root: string): Command {
       '--null',
       '--files-from=-',
     ],
-    // Messages that are read here, and names as they are: no alphabet to convert from.
+    // The C locale keeps messages parseable and prevents character set conversion of names.
     env: { LC_ALL: 'C' },
   }
 }
 
-/** Fills the folder with what comes on the input; owners only where the worker may give files away. */
+/** Builds the tar command that extracts its standard input into `folder`. Owners are restored only if the worker runs as root. */
 export function extractCommand(folder: string): Command {
   const owners = process.getuid?.() === 0 ? '--same-owner' : '--no-same-owner'
   return {
@@ -38,7 +40,7 @@ export function extractCommand(folder: string): Command {
       '--extract',
       '--file=-',
       `--directory=${folder}`,
-      // Else it stops reading at the end mark, before whoever writes has closed its side.
+      // Otherwise tar stops reading at the end-of-archive marker, before the writer has closed the pipe.
       '--ignore-zeros',
       '--numeric-owner',
       owners,

@@ -1,4 +1,3 @@
-/** The headers of a tar archive in pax format, as GNU tar writes them. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import { type BytePath, fromBytes, shown } from './names.ts'
@@ -14,16 +13,16 @@ export interface Member {
   mode: number
   uid: number
   gid: number
-  /** Of the file, holes included. */
+  /** Size of the file in bytes, including the holes of a sparse file. */
   size: number
-  /** Of what the archive holds of it. */
+  /** Number of data bytes in the archive. */
   storedSize: number
-  /** Seconds since 1970, with its decimals. */
+  /** Seconds since the Unix epoch, as a decimal string. */
   mtime: string
   sparse: boolean
-  /** Where a symbolic link leads, as it was written; the name that a hard link shares its file with. */
+  /** For a symbolic link, its unmodified target. For a hard link, the path of the member that has the data. */
   target?: BytePath
-  /** Digest of extended attributes and ACLs, where there are any. */
+  /** Digest of the extended attributes and ACLs, if any. */
   attributes?: string
 }
 
@@ -42,14 +41,14 @@ const TYPES: Readonly<Record<string, MemberType>> = {
 export const paddedTo = (size: number): number => Math.ceil(size / BLOCK) * BLOCK
 export const isEnd = (block: Buffer): boolean => block.every((byte) => byte === 0)
 
-/** Whether the block is the header of extended records, and how long they are; throws where it is no header. */
+/** Returns whether a block is a pax extended header, and the size of the data after it. Throws INTEGRITY if its checksum is wrong. */
 export function headerOf(block: Buffer): { extended: boolean; size: number } {
   requireHeader(block)
   const type = String.fromCharCode(block[156] ?? 0)
   return { extended: type === 'x', size: numberIn(block, 124, 12) }
 }
 
-/** The records of an extended header: `30 mtime=1795293095.994697941\n`, the number being the length of the whole. */
+/** Parses pax records such as `30 mtime=1795293095.994697941\n`. The leading number is the length of the whole record. */
 export function paxRecords(bytes: Buffer): Map<string, Buffer> {
   const records = new Map<string, Buffer>()
   for (let at = 0; at < bytes.length; ) {
@@ -93,7 +92,7 @@ export function memberOf(block: Buffer, pax: ReadonlyMap<string, Buffer> = new M
   }
 }
 
-/** `./a/b/` is `a/b`, the root itself `.`. */
+/** Converts `./a/b/` to `a/b`, and the root to `.`. */
 function cleaned(path: string): BytePath {
   const clean = path.replace(/^(\.\/+)+/, '').replace(/\/+$/, '')
   return clean === '' ? '.' : clean
@@ -115,7 +114,9 @@ function requireHeader(block: Buffer): void {
   if (numberIn(block, CHECKSUM, 8) !== sum) throw broken('a header whose checksum does not fit')
 }
 
-/** Octal digits, or where they have no room the number itself, marked by the first bit. */
+/**
+ * Reads a numeric field. It is octal text, or a base-256 number if the highest bit is set, which GNU tar uses for values that do not fit.
+ */
 function numberIn(block: Buffer, offset: number, length: number): number {
   const field = block.subarray(offset, offset + length)
   if (((field[0] ?? 0) & 0x80) === 0)

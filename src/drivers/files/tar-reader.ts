@@ -1,29 +1,31 @@
-/**
- * Reads a tar stream of GNU tar's pax format while it passes: each member with what its header says and the digest of its
- * content, holes of sparse files included. A member may be left out of what is passed on.
- */
+/** A streaming parser and filter for tar archives in GNU tar's pax format, with support for sparse files. */
 import { setImmediate as breath } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { ByteReader, Outgoing } from './byte-reader.ts'
 import { BLOCK, headerOf, isEnd, memberOf, type Member, paddedTo, paxRecords } from './tar-header.ts'
 
-/** What becomes of a member: passed on, left out, or decided once all of it was seen. */
+/** How to handle a member: forward it, omit it, or buffer it until `end` decides. */
 export type Fate = 'pass' | 'drop' | 'hold'
 
 export interface Visitor {
   begin(member: Member): Fate | Promise<Fate>
-  /** The bytes of a file as they are stored, holes left out. */
+  /** Receives a file's data in chunks, without the holes of a sparse file. */
   content?(bytes: Buffer): void
-  /** After its content; for one that is held: whether it is passed on. */
+  /** Called after the member's content, with its BLAKE3 hash if it is a regular file. For a buffered member, return true to forward it. */
   end(member: Member, digest: string | undefined): boolean | undefined | Promise<boolean | undefined>
 }
 
 const CHUNK = 256 * 1024
 const ZEROS = Buffer.alloc(1024 * 1024)
-/** So many zeros are digested before others of this process have their turn. */
+/** Hashing a hole yields to the event loop after this many bytes. */
 const TURN = 64 * 1024 * 1024
 
-/** Yields what is passed on. Throws where the stream is no whole tar archive. */
+/**
+ * Parses a tar stream, calls `visitor` for each member, and yields a tar stream of the members that the visitor keeps. The hash of a sparse
+ * file includes its holes as zeros.
+ *
+ * @throws INTEGRITY if the archive is truncated or has an invalid header.
+ */
 export async function* passTar(stream: AsyncIterable<Buffer>, visitor: Visitor): AsyncGenerator<Buffer> {
   const reader = new ByteReader(stream)
   const out = new Outgoing(CHUNK)
@@ -53,7 +55,7 @@ export async function* passTar(stream: AsyncIterable<Buffer>, visitor: Visitor):
     const keep = await visitor.end(member, digest?.digest('hex'))
     if (fate === 'hold' && keep) yield* out.add(...held)
   }
-  // To its end first: only there the one who gives it says whether it was whole.
+  // Read the input to its end before writing the end marker, because the producer may report an error only then.
   await reader.drain()
   yield* out.add(Buffer.alloc(2 * BLOCK))
   yield* out.flush()
@@ -74,7 +76,7 @@ const plainContent: Content = async function* (reader, { storedSize }, digest, v
   if (padding > 0) yield await reader.take(padding)
 }
 
-/** The map of the segments stands before them: their number, then offset and length of each, a line for each number. */
+/** A sparse member starts with a map: the number of segments, then the offset and length of each, with one number per line. */
 const sparseContent: Content = async function* (reader, { storedSize, size }, digest, visitor) {
   let left = storedSize
   const next = async function* (bytes: number): AsyncGenerator<Buffer> {

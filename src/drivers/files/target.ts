@@ -1,4 +1,7 @@
-/** The folder that a restore goes into: which one it is, beyond doubt, and where what is needed meanwhile stands beside it. */
+/**
+ * Prepares a restore into a directory: identifies and confirms the destination, stages the tree, and keeps the journal and markers that
+ * retries need.
+ */
 import { randomUUID } from 'node:crypto'
 import { constants, type BigIntStats } from 'node:fs'
 import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
@@ -11,11 +14,14 @@ import { ifMissing } from '../../storage/missing.ts'
 import { ownName } from './selection.ts'
 
 export interface Place {
-  /** Without symbolic links; as it was given where nothing is there. */
+  /** The path with symbolic links resolved. It need not exist. */
   root: string
-  /** Undefined where nothing is there. */
+  /** Undefined if the directory does not exist. */
   stat: BigIntStats | undefined
-  /** A folder of its own file system, or in one that may not be written: what is needed meanwhile stands inside of it. */
+  /**
+   * True if the root is a mount point or its parent is not writable. Staged and replaced files are then kept inside the root instead of
+   * next to it.
+   */
   inside: boolean
 }
 
@@ -43,7 +49,7 @@ export async function placeOf(given: string): Promise<Place> {
   return { root, stat: found, inside: found !== undefined && (found.dev !== above.dev || !writable) }
 }
 
-/** Without symbolic links also where nothing is at its end: a link to a folder that is being swapped leads to its name. */
+/** Resolves symbolic links even if the final target is missing, as it is in the middle of a swap. */
 async function resolved(path: string): Promise<string> {
   const target = await readlink(path).catch(() => undefined)
   if (target !== undefined) return realpath(path).catch(() => resolved(resolve(dirname(path), target)))
@@ -52,15 +58,15 @@ async function resolved(path: string): Promise<string> {
 
 export const ABSENT = ':absent'
 
-/** Another host, another path, or a folder that was made anew: another fingerprint. */
+/** Identifies the destination by host, path, device and inode. A directory that is recreated with another inode gets a new fingerprint. */
 export const fingerprintOf = ({ root, stat: found }: Place): string =>
   `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT}`
 
-/** Where the point is filled in, found again by its id. */
+/** Returns the staging directory for the recovery point `id`. Every attempt gets the same path. */
 export const asideOf = ({ root, inside }: Place, id: string): string =>
   inside ? join(root, ownName('restore', id)) : `${root}_restore_${id}`
 
-/** Where what is replaced is kept: a name that nothing has. */
+/** Returns an unused, timestamped path for keeping the replaced files. */
 export async function keptName({ root, inside }: Place, at = new Date()): Promise<string> {
   const when = stamp(at).slice(0, 15).replace('T', '_')
   const name = inside ? join(root, ownName('pre_restore', when)) : `${root}_pre_restore_${when}`
@@ -70,23 +76,23 @@ export async function keptName({ root, inside }: Place, at = new Date()): Promis
   }
 }
 
-/** Folders with what restores replaced. */
+/** Lists the directories with files that earlier restores replaced. */
 async function keptFolders({ root, inside }: Place): Promise<string[]> {
   const [folder, beginning] = inside ? [root, ownName('pre_restore', '')] : [dirname(root), `${basename(root)}_pre_restore_`]
   return (await readdir(folder)).filter((name) => name.startsWith(beginning)).map((name) => join(folder, name))
 }
 
-/** What stands in the aside folder beside the tree: which try filled it, and how it is being put in its place. */
+/** Written to the staging directory before the swap starts, so that a retry continues with the same plan. */
 export interface Swapping {
   how: 'rename' | 'files'
   kept: string
-  /** The folder that was confirmed. */
+  /** The fingerprint that the operator confirmed. */
   confirmed: string
 }
 
 const NOTE = '.holdfast-kept'
 
-/** Says in the folder of what was replaced which run did it: a second try finds it done. */
+/** Writes the run ID into the `kept` directory, so that a retry can tell that this run has already done the swap. */
 export async function makeNote(kept: string, run: string): Promise<void> {
   await mkdir(kept, { recursive: true, mode: 0o700 })
   await writeSynced(join(kept, NOTE), run, 0o644)
@@ -94,7 +100,10 @@ export async function makeNote(kept: string, run: string): Promise<void> {
   await syncFolder(dirname(kept))
 }
 
-/** What a restore replaced that has happened already: the very folder that was confirmed, or what bears the note of this run. */
+/**
+ * Returns the `kept` directory of a swap that has already happened: either the confirmed directory itself after its rename, or a directory
+ * with this run's marker.
+ */
 export async function keptBy(place: Place, run: string, confirm: string): Promise<string | undefined> {
   for (const folder of await keptFolders(place)) {
     const found = await stat(folder, { bigint: true }).catch(ifMissing(undefined))
@@ -106,13 +115,13 @@ export async function keptBy(place: Place, run: string, confirm: string): Promis
 
 export const isConfirmed = ({ dev, ino }: BigIntStats, confirm: string): boolean => confirm.endsWith(`:${dev}-${ino}`)
 
-/** Nothing was replaced: there is the note only. */
+/** True if the `kept` directory is missing or has only the run marker, which means that no file was replaced. */
 export async function isNothing(kept: string): Promise<boolean> {
   const names = await readdir(kept).catch(ifMissing<string[]>([]))
   return names.every((name) => name === NOTE)
 }
 
-/** Removes the note of the run where nothing else is with it. */
+/** Removes this run's `kept` directory if it contains only the marker. */
 export async function removeNote(place: Place, run: string): Promise<void> {
   const kept = await keptBy(place, run, '')
   if (kept !== undefined && (await isNothing(kept))) await rm(kept, { recursive: true })
@@ -121,6 +130,7 @@ export async function removeNote(place: Place, run: string): Promise<void> {
 const TOKEN = 'token'
 const SWAPPING = 'swapping.json'
 
+/** Marks a staging directory with a random token that identifies the current attempt. */
 export async function writeToken(aside: string): Promise<string> {
   const token = randomUUID()
   await writeFile(join(aside, TOKEN), token)

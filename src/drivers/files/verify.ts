@@ -1,4 +1,4 @@
-/** Every assertion of a proof on a restored tree: it is archived once more, and the two indexes are compared line by line. */
+/** Verifies a restored tree by indexing it again and comparing the result with the stored index, then runs the user-defined checks. */
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import { digestOfFile } from '../common/file-digest.ts'
@@ -45,7 +45,7 @@ async function compared(context: DriverContext, manifest: Manifest, target: Targ
   return [equal('counts', recorded ? said(recorded) : 'recorded in the manifest', said(counts)), ...differences]
 }
 
-/** What stands there: with contents at depth full. */
+/** Yields the entries of a tree on disk. At depth `full`, runs the tree through tar to hash the contents. */
 export async function* treeEntries(root: string, depth: VerifyOptions['depth'], context: DriverContext): AsyncGenerator<Entry> {
   const { signal } = context
   if (depth === 'restore') return yield* statTree(root, EVERYTHING)
@@ -61,7 +61,7 @@ export async function* treeEntries(root: string, depth: VerifyOptions['depth'], 
   yield* ready
 }
 
-/** What of two entries of one path is compared, under the name that its assertion has. */
+/** The properties that are compared for each path, keyed by the name of their check. */
 const ASPECTS: Readonly<Record<string, { depths: readonly VerifyOptions['depth'][]; of(entry: Entry): unknown }>> = {
   types: { depths: ['restore', 'full'], of: ({ type, target }) => `${type} ${type === 'link' || type === 'hard link' ? target : ''}` },
   contents: { depths: ['full'], of: ({ size, blake3 }) => `${size} ${blake3}` },
@@ -75,7 +75,10 @@ interface Found {
   paths: BytePath[]
 }
 
-/** `whole: false` where only a part was restored: the time of a folder is that of its last change. */
+/**
+ * Compares two trees and returns one check per property. For a partial restore, pass `whole: false` to ignore the modification times of
+ * directories, which change during it.
+ */
 export async function differencesOf(
   wanted: AsyncIterable<Entry>,
   there: AsyncIterable<Entry>,
@@ -105,7 +108,7 @@ export async function differencesOf(
   )
 }
 
-/** Without its contents nobody sees which names share a file. */
+/** At depth `restore`, hard links are compared as regular files, because only the tar pass detects them. */
 const comparable = (entry: Entry, depth: VerifyOptions['depth']): Entry =>
   depth === 'restore' && entry.type === 'hard link' ? { ...entry, type: 'file' } : entry
 

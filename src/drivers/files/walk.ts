@@ -1,4 +1,3 @@
-/** A walk over a tree: a folder before what it holds, the names of a folder in the order of their bytes. */
 import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
 import { createOmissions, excludedBy, type OmissionReason, type Omissions } from '../../core/omissions.ts'
@@ -17,7 +16,7 @@ export interface Found {
 /** The paths that a walk skipped, and the patterns that it used. */
 export interface Passed {
   omissions: Omissions
-  /** Patterns of `include` that something matched. */
+  /** The `include` patterns that matched at least one path. */
   matched: Set<string>
 }
 
@@ -27,12 +26,15 @@ interface Frame {
   path: BytePath
   names: string[]
   at: number
-  /** It or a folder above it is matched by a pattern of `include`. */
+  /** True if the directory or one of its ancestors is included as a whole. */
   whole: boolean
   yielded: boolean
 }
 
-/** Memory grows with the names of the largest single folder, and with nothing else. What vanishes meanwhile is passed over. */
+/**
+ * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the listings of the
+ * current directory and its ancestors in memory. A subdirectory that vanishes is treated as empty.
+ */
 export async function* walk(root: string, selection: Selection, passed: Passed = nothingPassed()): AsyncGenerator<Found> {
   const { include, age } = selection
   const all = include === undefined
@@ -80,7 +82,7 @@ export async function* walk(root: string, selection: Selection, passed: Passed =
   }
 }
 
-/** The folders above, where they were not yielded yet. */
+/** Yields the ancestor directories that have not been yielded yet. */
 function* pending(frames: Frame[]): Generator<Found> {
   for (const frame of frames) {
     if (frame.yielded) continue
@@ -101,11 +103,14 @@ function letterOf(entry: Dirent): keyof typeof TYPES | typeof SOCKET {
   return entry.isSocket() ? SOCKET : 'v'
 }
 
-/** Sorted, each with the letter of its type behind it: a string for each is all that a large folder takes. */
+/**
+ * Returns the sorted names in a directory, each followed by NUL and a type letter. One string per entry keeps memory use low for large
+ * directories.
+ */
 async function namesIn(root: string, folder: BytePath): Promise<string[]> {
   const names: string[] = []
   try {
-    // The type of Dirent knows no encoding; with latin1 a name has one character for each of its bytes.
+    // Latin-1 maps each byte of a name to one character. The `Dirent` type does not reflect the encoding.
     const entries = await opendir(pathBelow(root, folder), { encoding: 'latin1', bufferSize: 1024 })
     for await (const entry of entries) {
       noteProgress()
@@ -118,7 +123,7 @@ async function namesIn(root: string, folder: BytePath): Promise<string[]> {
   return names.sort()
 }
 
-/** Nothing is there, or what was a folder above it is none any more. */
+/** True if the error means that the path is missing, or that an ancestor is no longer a directory. */
 export const isGone = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
 
 function unreadable(root: string, folder: BytePath, cause: unknown): HoldfastError {
@@ -141,7 +146,7 @@ export async function fits(root: string, path: BytePath, { from, to }: NonNullab
   return stat !== undefined && (from === undefined || stat.mtimeNs >= from) && (to === undefined || stat.mtimeNs <= to)
 }
 
-/** Undefined where nothing is there. */
+/** Returns the `lstat` result, or undefined if the path does not exist. */
 export async function lookAt(root: string, path: BytePath): Promise<BigIntStats | undefined> {
   return lstat(below(root, path), { bigint: true }).catch((error: unknown) => {
     if (isGone(error)) return undefined
@@ -149,10 +154,10 @@ export async function lookAt(root: string, path: BytePath): Promise<BigIntStats 
   })
 }
 
-/** So many are looked at together. */
+/** Number of concurrent `lstat` calls. */
 const TOGETHER = 64
 
-/** What stands on the disk, without its contents. */
+/** Yields index entries for the selected paths, without reading file contents. */
 export async function* statTree(root: string, selection: Selection, passed?: Passed): AsyncGenerator<Entry> {
   let batch: Found[] = []
   const look = async function* (): AsyncGenerator<Entry> {
@@ -168,7 +173,7 @@ export async function* statTree(root: string, selection: Selection, passed?: Pas
   yield* look()
 }
 
-/** What stands there now, whatever a walk has seen; undefined for nothing, and for a socket. */
+/** Returns the current entry for a path, or undefined if the path is missing or is a socket. */
 export async function entryAt(root: string, path: BytePath): Promise<Entry | undefined> {
   const stat = await lookAt(root, path)
   if (!stat) return undefined

@@ -1,5 +1,6 @@
 /** What the JetStream API answers, as far as it is looked at here; what else there is in a configuration is passed on as it came. */
 
+/** A `mirror` or `sources` entry. The API types here declare only the fields that the driver reads; other fields pass through. */
 export interface StreamSource {
   name: string
   opt_start_seq?: number
@@ -51,7 +52,7 @@ export interface Page {
   total: number
   offset: number
   limit: number
-  /** Those that nobody answered for. */
+  /** Names of streams or consumers that did not respond to the list request. */
   missing?: string[] | null
 }
 
@@ -77,12 +78,12 @@ export interface ConsumerInfo {
   num_ack_pending: number
 }
 
-/** Which version the server of a stream has says only its configuration. */
+/** Returns the version of the server that hosts the stream. It is available only in the stream's metadata. */
 export const serverOf = ({ config }: StreamInfo): string | undefined => config.metadata?.['_nats.ver']
 
-/** One that is there until somebody removes it; others go by themselves when nobody uses them. */
+/** Returns true if the consumer is durable and does not expire when it is inactive. */
 export const isLasting = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
 
-/** The same configuration, but for these fields. */
+/** Returns a copy of `config` without the given fields. */
 export const without = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
   Object.fromEntries(Object.entries(config).filter(([field]) => !fields.includes(field))) as T

@@ -1,4 +1,4 @@
-/** A capture: each stream by a snapshot that is uploaded as it comes, with its consumers, and what a proof compares. */
+/** Backs up NATS streams: uploads a snapshot of each stream and records its consumers and the inventory for verification. */
 import { createOmissions, excludedBy, type Omissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { bytesOf } from '../../core/duration.ts'
@@ -38,7 +38,7 @@ export async function capture(config: NatsSourceConfig, place: Place, context: D
       excludedBy('streams'),
       others.filter((name) => !name.startsWith(JOURNAL)),
     )
-    // Mirrors before their origins: then no mirror of the point is ahead of what it mirrors.
+    // Back up mirrors before their origins, so that no mirror in the recovery point is ahead of its origin.
     for (const { name } of originsFirst(found.map((info) => info.config)).reverse()) {
       const made = await captureOrMiss(work, name)
       if (!made) continue
@@ -69,7 +69,7 @@ interface Made {
   inventory: Inventory
 }
 
-/** A stream that its owner removes meanwhile is no failure of the others. */
+/** Backs up one stream. Records an omission and returns undefined if the stream is deleted meanwhile or does not support snapshots. */
 async function captureOrMiss(work: Work, name: string): Promise<Made | undefined> {
   const before = await findStream(work.js, name)
   const version = before && versionOf(work.js, before)
@@ -89,8 +89,9 @@ async function captureOrMiss(work: Work, name: string): Promise<Made | undefined
 }
 
 /**
- * A consumer that asks for replicas of its own is refused by a server that is one, and the whole snapshot with it: so it
- * is made again from its record. In a cluster, where alone it can be, a snapshot knows no more of it than that.
+ * Returns true if the consumer sets its own replica count above 1. A standalone server rejects any snapshot that contains such a consumer,
+ * so the snapshot is taken without consumers and the restore recreates them from their records. This loses nothing: such consumers exist
+ * only in clusters, where a snapshot holds no more consumer state than the record.
  */
 const isPlaced = ({ config }: ConsumerInfo): boolean => Number(config['num_replicas'] ?? 0) > 1
 
@@ -151,7 +152,7 @@ function inventoryOf(captured: Captured, clustered: boolean): Inventory {
   }
 }
 
-/** Of those that were there all the time. */
+/** Pairs the consumer states from before and after the snapshot. Skips consumers that are missing from either list. */
 function pairs(before: ConsumerInfo[], after: ConsumerInfo[]): Positions[] {
   const later = new Map(after.map((consumer) => [consumer.name, consumer]))
   return before.flatMap((consumer) => {
@@ -160,7 +161,7 @@ function pairs(before: ConsumerInfo[], after: ConsumerInfo[]): Positions[] {
   })
 }
 
-/** The list of what was deleted is one answer, however long. */
+/** Maximum number of deleted sequences to request. The server returns the whole list in one response. */
 const LISTED_DELETES = 100_000
 const LISTED_SUBJECTS = 1_000_000
 
@@ -168,7 +169,10 @@ async function subjectsIfFew(js: JetStream, name: string, { num_subjects: count 
   return count <= LISTED_SUBJECTS ? subjectsOf(js, name) : undefined
 }
 
-/** What is still there after the snapshot was there all the time that it took: so that much of it can be compared exactly. */
+/**
+ * Digests the messages after the snapshot, unless the stream exceeds `digestUpTo`. Messages that still exist were present for the whole
+ * snapshot, so verification can compare them exactly.
+ */
 async function secondReading({ js, config, context }: Work, stream: string, state: StreamState): Promise<Content | undefined> {
   if (state.bytes > bytesOf(config.digestUpTo) || bytesOf(config.digestUpTo) === 0) return undefined
   const onMessages = (parts: number) => context.onProgress({ phase: `content of ${stream}`, parts })

@@ -15,18 +15,19 @@ export interface Comparison {
   inventory: Inventory
   name: string
   compared?: Range[] | undefined
-  /** Consumers that were made again, which begin at their ack floor. */
+  /** Consumers that were recreated from their records. They start at their ack floor. */
   added: readonly string[]
-  /** Fields of the configuration that are otherwise on purpose. */
+  /** Configuration fields that the restore changed on purpose. */
   changed?: readonly string[]
   depth: 'restore' | 'full'
   where: 'scratch' | 'live'
-  /** A mirror that already fetches what its origin has. */
+  /** True for a mirror, which may already be fetching new messages from its origin. */
   growing?: boolean
 }
 
 const same = (name: string, expected: string, actual: string): Assertion => ({ name, ok: expected === actual, expected, actual })
 
+/** Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth `full`, content. */
 export async function compareStream(comparison: Comparison): Promise<Assertion[]> {
   const { js, inventory, name, depth } = comparison
   const facts = inventory[`stream ${name}`] ?? {}
@@ -104,7 +105,7 @@ async function contentAssertion({ js, context, name, compared }: Comparison, fac
   )
 }
 
-/** In a cluster a consumer says nothing of itself for a moment after a restore. */
+/** How long to wait for consumer states to match. In a cluster, consumers report no state for a moment after a restore. */
 const SETTLED_MS = { scratch: 1_000, live: 10_000 }
 
 async function consumerAssertions({ js, context, inventory, name, added, where }: Comparison): Promise<Assertion[]> {
@@ -133,7 +134,7 @@ async function consumerAssertions({ js, context, inventory, name, added, where }
 function consumerAssertion(name: string, facts: Facts, found: ConsumerInfo | undefined, added: boolean): Assertion {
   const recorded = Number(facts['ackFloor'])
   const floorUpTo = Number(facts['ackFloorUpTo'] ?? recorded)
-  // One that was made again stands where it begins; a cluster says nothing of its ack floor until there is one.
+  // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
   const [floor, delivered] = added ? [0, recorded] : [recorded, Number(facts['delivered'])]
   const deliveredUpTo = Number(facts['deliveredUpTo'] ?? facts['delivered'])
   const expected = `acknowledged to ${words(floor, floorUpTo)}, delivered to ${words(delivered, deliveredUpTo)}, config ${facts['config']}`

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema for NATS JetStream sources. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { secret, size } from '../../config/schema/values.ts'
@@ -11,6 +11,7 @@ const assertion = z.strictObject({
   contains: z.string().optional().describe('text that the newest of them must contain'),
 })
 
+/** Schema of a source with `driver: nats`. */
 export const natsSource = z.strictObject({
   driver: z.literal('nats'),
   ...everySource,

@@ -6,10 +6,10 @@ import { isClustered, type JetStream, listConsumers } from './jetstream.ts'
 
 type Recorded = Pick<ConsumersRecord, 'consumers' | 'apart'>
 
-/** A cluster shows the consumers of a snapshot some time after it has answered that all is restored. */
+/** How long to wait for restored consumers. A cluster lists them some time after it reports the restore as complete. */
 const SHOWN_MS = 5_000
 
-/** Makes the lasting ones that are missing; gives their names. What was delivered and not acknowledged is delivered again. */
+/** Recreates permanent consumers that the snapshot lacked and returns their names. Unacknowledged messages are delivered again. */
 export async function addMissing(js: JetStream, config: StreamConfig, { consumers, apart }: Recorded): Promise<string[]> {
   let missing: ConsumerInfo[] = []
   const complete = async () => {
@@ -33,7 +33,10 @@ export async function addMissing(js: JetStream, config: StreamConfig, { consumer
   return missing.map(({ name }) => name)
 }
 
-/** A work queue holds only what is not acknowledged, and lets its consumers begin nowhere else. */
+/**
+ * Returns the start position for a recreated consumer. A work queue holds only unacknowledged messages and accepts only `deliver_policy:
+ * all`.
+ */
 function beginning({ retention }: StreamConfig, { ack_floor: { stream_seq } }: ConsumerInfo): object {
   if (retention === 'workqueue') return { deliver_policy: 'all' }
   return { deliver_policy: 'by_start_sequence', opt_start_seq: stream_seq + 1 }

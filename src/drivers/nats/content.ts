@@ -11,7 +11,7 @@ import { createRanges, type Range } from './ranges.ts'
 export interface Content {
   messages: number
   digest: string
-  /** The sequences that were read, where they were asked for. */
+  /** The sequences that the digest covers. */
   ranges: Range[]
 }
 
@@ -19,9 +19,9 @@ export interface ContentOptions {
   stream: string
   first: number
   last: number
-  /** Of a message, on average: how many are read at once depends on it. */
+  /** Average message size. It determines how many messages are read concurrently. */
   averageBytes: number
-  /** Only messages that this says of their sequence. */
+  /** If set, only messages whose sequence passes this filter are included. */
   only?: (seq: number) => boolean
   signal: AbortSignal
   onMessages(count: number): void
@@ -42,6 +42,10 @@ const SLICES = 256
 export const averageOf = ({ bytes, messages }: Pick<StreamState, 'bytes' | 'messages'>): number =>
   Math.ceil(bytes / Math.max(1, messages)) || 1
 
+/**
+ * Computes an order-independent digest of a stream's messages: the sum of their BLAKE3 hashes. Uses the message API, which needs no
+ * consumer and therefore does not modify the stream.
+ */
 export async function contentOf(js: JetStream, options: ContentOptions): Promise<Content> {
   const { first, last } = options
   const ranges = createRanges()
@@ -50,7 +54,7 @@ export async function contentOf(js: JetStream, options: ContentOptions): Promise
   const take = (message: Stored) => {
     if (options.only?.(message.seq) === false) return
     const headers = Buffer.from(message.hdrs ?? '', 'base64')
-    // It goes by itself at a time of its own, perhaps before it is compared.
+    // Skip messages with their own TTL, because they may expire before the comparison.
     if (/^nats-ttl:/im.test(headers.toString('latin1'))) return
     sum.addDigest(digestOfMessage(message, headers))
     messages += 1
@@ -71,7 +75,7 @@ export async function contentOf(js: JetStream, options: ContentOptions): Promise
   return { messages, digest: sum.hex(), ranges: ranges.all() }
 }
 
-/** Gaps cost nothing: each question is for the next message from a sequence on. */
+/** Reads the messages in a sequence range. Each request asks for the next existing message, so gaps need no extra requests. */
 async function readSlice(
   js: JetStream,
   { stream, signal }: ContentOptions,

@@ -2,5 +2,5 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import canonicalize from 'canonicalize'
 
-/** Of JSON, whatever the order of its keys. */
+/** Returns the hex BLAKE3 digest of a JSON value, independent of key order. */
 export const digestOf = (value: unknown): string => blake3(Buffer.from(canonicalize(value) ?? '')).toString('hex')

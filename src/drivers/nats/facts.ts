@@ -1,4 +1,8 @@
-/** What a stream and its consumers were when they were captured, as facts that a proof compares: exact where nothing left meanwhile, else bounds. */
+/**
+ * Computes the inventory of streams and consumers (counts, sequences and digests) that verification compares.
+ *
+ * Values are exact if the stream did not change during the backup. Otherwise they are lower and upper bounds.
+ */
 import type { ConsumerConfig, ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './answers.ts'
 import { isLasting, without } from './answers.ts'
 import type { Content } from './content.ts'
@@ -11,18 +15,18 @@ export type Facts = Record<string, string | number>
 
 export interface Captured {
   config: StreamConfig
-  /** As the snapshot began. */
+  /** Stream state at the start of the snapshot. */
   taken: StreamState
-  /** After everything was read, with the list of what was deleted. */
+  /** Stream info after the backup has read everything, including the deleted sequences. */
   after: StreamInfo
   consumers: Positions[]
-  /** A snapshot of older servers may hold messages that came later. */
+  /** False for older servers, whose snapshots may include messages published after the snapshot began. */
   exact: boolean
   content?: Content
   subjects?: Subjects
 }
 
-/** A consumer just before the snapshot, and after it. */
+/** A consumer's state immediately before and after the snapshot. */
 export interface Positions {
   before: ConsumerInfo
   after: ConsumerInfo
@@ -33,10 +37,10 @@ export interface Subjects {
   digest: string
 }
 
-/** A stream that never had a message says 0, and 1 once it was restored. */
+/** Returns the first sequence, at least 1. A stream that never had a message reports 0, but reports 1 after a restore. */
 export const firstOf = ({ first_seq }: StreamState): number => Math.max(1, first_seq)
 
-/** How many of the messages that the snapshot began with have gone since: at most, since later ones may have gone too. */
+/** Returns an upper bound for the number of snapshot messages deleted since the snapshot began. It also counts deleted newer messages. */
 export function removedSince({ taken, after: { state } }: Pick<Captured, 'taken' | 'after'>): number {
   return Math.max(0, taken.messages + state.last_seq - taken.last_seq - state.messages)
 }
@@ -59,7 +63,7 @@ export function streamFacts(captured: Captured): Facts {
 function exactness({ config, taken, after: { state }, content, subjects, exact }: Captured): Facts {
   const removed = removedSince({ taken, after: { state } as StreamInfo })
   const added = state.last_seq - taken.last_seq
-  // Messages with a time of their own are dropped by a restore that comes later.
+  // A later restore drops messages whose own TTL has expired.
   if (removed > 0 || config.allow_msg_ttl || !(exact || added === 0)) {
     const least = content?.messages ?? (config.allow_msg_ttl ? 0 : Math.max(0, taken.messages - removed))
     const firstSeqUpTo = config.allow_msg_ttl
@@ -69,7 +73,7 @@ function exactness({ config, taken, after: { state }, content, subjects, exact }
   }
   const deleted = state.deleted?.filter((seq) => seq <= taken.last_seq)
   return {
-    // In memory a message takes up another space.
+    // Message sizes differ in memory storage, so bytes are compared only for file storage.
     ...(config.storage === 'file' && { bytes: taken.bytes }),
     deleted: taken.num_deleted ?? 0,
     ...(deleted && { deletedDigest: digestOf(deleted) }),
@@ -82,11 +86,11 @@ function later(exact: boolean, taken: StreamState, after: StreamState): Facts {
   return exact || added === 0 ? {} : { messagesUpTo: taken.messages + added, lastSeqUpTo: after.last_seq }
 }
 
-/** By sequences of the stream: those of the consumer begin anew where it had to be made again. */
+/** Returns a consumer's positions as stream sequences, because consumer sequences restart if the consumer is recreated. */
 export function consumerFacts({ before, after }: Positions, taken: StreamState, clustered: boolean): Facts {
   const floor = Math.min(before.ack_floor.stream_seq, taken.last_seq)
   const floorUpTo = Math.min(after.ack_floor.stream_seq, taken.last_seq)
-  // In a cluster a snapshot does not know which of the delivered messages are not acknowledged: all of them come again.
+  // In a cluster, a snapshot does not record which delivered messages are unacknowledged, so all above the ack floor are redelivered.
   const delivered = clustered && before.num_ack_pending > 0 ? floor : Math.min(before.delivered.stream_seq, taken.last_seq)
   const deliveredUpTo = Math.min(after.delivered.stream_seq, taken.last_seq)
   return {
@@ -98,24 +102,24 @@ export function consumerFacts({ before, after }: Positions, taken: StreamState, 
   }
 }
 
-/** What a restore elsewhere may have to change, or the server writes itself. */
+/** Stream fields excluded from the digest, because a restore may change them or the server sets them. */
 const ELSEWHERE = [
   ...['metadata', 'num_replicas', 'placement', 'republish', 'storage', 'max_bytes', 'subjects', 'sources', 'mirror', 'mirror_direct'],
   ...['max_age', 'duplicate_window', 'allow_msg_ttl', 'subject_delete_marker_ttl', 'allow_msg_schedules'],
 ]
-/** And where a consumer that is made again begins. */
+/** Consumer fields excluded from the digest. They include the start position, which changes if the consumer is recreated. */
 const BEGINNING = ['metadata', 'num_replicas', 'pause_until', 'deliver_policy', 'opt_start_seq', 'opt_start_time']
 
 export const configDigest = (config: StreamConfig): string => digestOf(said(without(config, ELSEWHERE)))
 export const consumerDigest = (config: ConsumerConfig): string => digestOf(said(without(config, BEGINNING)))
 
-/** A newer server shows more fields, which say that something is not so. */
+/** Removes fields with empty or disabled values. Newer servers report additional fields with such values. */
 function said(config: Record<string, unknown>): Record<string, unknown> {
   const nothing = ['false', '0', '-1', '""', 'null', '{}', '[]', '"none"']
   return Object.fromEntries(Object.entries(config).filter(([, value]) => !nothing.includes(JSON.stringify(value))))
 }
 
-/** Of the counts of all subjects, page by page. */
+/** Counts a stream's subjects and digests their message counts, reading all pages. */
 export async function subjectsOf(js: JetStream, stream: string): Promise<Subjects> {
   const sum = createUnorderedDigest()
   let count = 0

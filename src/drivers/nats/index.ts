@@ -1,4 +1,4 @@
-/** NATS JetStream by its own snapshots: streams with their consumers, key-value and object buckets, restored into a private server. */
+/** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
 import { HoldfastError } from '../../core/errors.ts'
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
@@ -11,6 +11,7 @@ import { restoreScratch } from './restore.ts'
 import { destroyScratch } from './server.ts'
 import { verify } from './verify.ts'
 
+/** Creates the driver for one NATS source. It connects only when an operation runs. */
 export const createDriver = async (config: NatsSourceConfig, wiring: Pick<DriverWiring, 'source' | 'secret'>): Promise<SourceDriver> => {
   const place = livePlace(config, wiring)
   return {

@@ -1,4 +1,8 @@
-/** Questions to JetStream, as its API has them. The package knows no snapshots, and gives configurations back with fields of its own. */
+/**
+ * Client for the JetStream API: connections, requests, response types and server versions.
+ *
+ * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to configurations.
+ */
 import { connect, type ConnectionOptions, ErrorCode, type NatsConnection, NatsError } from 'nats'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
@@ -6,15 +10,15 @@ import type { ConsumerInfo, Page, StreamInfo } from './answers.ts'
 
 export interface JetStream {
   nc: NatsConnection
-  /** The answer as it came. */
+  /** Sends an API request and returns the raw response. */
   text(question: string, body?: object): Promise<string>
-  /** The answer, or an error that names the question. */
+  /** Sends an API request and returns the parsed response. Errors name the request. */
   ask<T>(question: string, body?: object): Promise<T>
 }
 
-/** Where to connect to, with secrets resolved at the last moment. */
+/** A server or cluster to connect to. Secrets are resolved only when `options` is called. */
 export interface Place {
-  /** Names it in messages. */
+  /** Display name for messages. */
   servers: string
   domain?: string | undefined
   options(): Promise<ConnectionOptions>
@@ -22,7 +26,7 @@ export interface Place {
 
 const ANSWER_MS = 30_000
 
-/** Runs the work on a connection of its own, which an abort closes under it. */
+/** Runs `work` on a dedicated connection, which is closed afterwards or as soon as `signal` aborts. */
 export async function withJetStream<T>(place: Place, signal: AbortSignal | undefined, work: (js: JetStream) => Promise<T>): Promise<T> {
   const options = await place.options()
   const nc = await connect({ name: 'holdfast', timeout: 10_000, reconnect: false, ...options }).catch((error: unknown) => {
@@ -55,7 +59,10 @@ function jetStreamOn(nc: NatsConnection, place: Place): JetStream {
   return { nc, text, ask: async <T>(question: string, body?: object) => answerOf<T>(await text(question, body), question) }
 }
 
-/** What the API answered; throws where that is an error. */
+/**
+ * Parses an API response.
+ * @throws NOT_FOUND if the stream is missing, SOURCE_UNREACHABLE for status 503, and SOURCE_UNFIT for other API errors.
+ */
 export function answerOf<T>(text: string, question: string): T {
   const answer = JSON.parse(text) as T & { error?: { code: number; err_code: number; description: string } }
   if (!answer.error) return answer
@@ -68,11 +75,11 @@ export function answerOf<T>(text: string, question: string): T {
   )
 }
 
-/** Name of the cluster that the server is one of. */
+/** Returns the name of the server's cluster, or undefined for a standalone server. */
 export const clusterOf = ({ nc }: JetStream): string | undefined => (nc.info as { cluster?: string } | undefined)?.cluster
 export const isClustered = (js: JetStream): boolean => clusterOf(js) !== undefined
 
-/** Codes of the API that mean something here. */
+/** JetStream `err_code` values that the driver handles. */
 export const API = { noMessage: 10037, streamNotFound: 10059, exists: 10130 } as const
 
 export const isApiError = (error: unknown, errCode: number): boolean =>
@@ -105,7 +112,7 @@ function connectionError(error: unknown, { servers }: Place, question?: string):
 
 export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> => js.ask(`STREAM.INFO.${stream}`, body)
 
-/** Undefined where there is no such stream. */
+/** Returns the stream's info, or undefined if the stream does not exist. */
 export async function findStream(js: JetStream, stream: string): Promise<StreamInfo | undefined> {
   return streamInfo(js, stream).catch((error: unknown) => {
     if (isApiError(error, API.streamNotFound)) return undefined
@@ -113,17 +120,17 @@ export async function findStream(js: JetStream, stream: string): Promise<StreamI
   })
 }
 
-/** Every stream of the account. */
+/** Lists all streams of the account. */
 export const listStreams = (js: JetStream): Promise<StreamInfo[]> =>
   listed(js, 'STREAM.LIST', (page: Page & { streams?: StreamInfo[] | null }) => page.streams)
 
 export const listConsumers = (js: JetStream, stream: string): Promise<ConsumerInfo[]> =>
   listed(js, `CONSUMER.LIST.${stream}`, (page: Page & { consumers?: ConsumerInfo[] | null }) => page.consumers)
 
-/** How long a cluster may take to have leaders again, as right after a restore. */
+/** How long to wait for a cluster to elect leaders, for example immediately after a restore. */
 const LEADERLESS_MS = 15_000
 
-/** All pages of a list. In a cluster it says who does not answer for itself: left out, they would be taken for gone. */
+/** Reads all pages of a list. Retries while the cluster reports unresponsive entries, which would otherwise appear to be deleted. */
 async function listed<T, P extends Page>(js: JetStream, question: string, itemsOf: (page: P) => T[] | null | undefined): Promise<T[]> {
   let missing: string[] = []
   const whole = async (): Promise<T[] | undefined> => {

@@ -11,21 +11,25 @@ import { API, findStream, isApiError, isClustered, type JetStream } from './jets
 import { MARK } from './quiet.ts'
 import { JOURNAL } from './select.ts'
 
+/**
+ * State of a restore in place, stored in a small stream on the server so that any worker can resume. It is written before the first stream
+ * is deleted.
+ */
 export interface Journal {
   confirm: string
-  /** What may be deleted: stream to the time when it was made. One that somebody made since is not among them. */
+  /** Streams that may be deleted, mapped to their creation times. A stream recreated since then does not match and is kept. */
   replaced: Record<string, string>
 }
 
 export interface Marks {
-  /** While it is restored, of this very try. */
+  /** Metadata value while the stream is being restored. It is unique to this attempt. */
   begun: string
   done: string
   isBegun(info: StreamInfo): boolean
   isDone(info: StreamInfo): boolean
 }
 
-/** Names the point and the confirmation: what another restore left is another mark. */
+/** Creates the markers for stream metadata. They include the recovery point and the confirmation, so other restores do not match. */
 export function marksOf(manifest: Manifest, confirm: string): Marks {
   const restore = `${manifest.source}/${manifest.id} ${digestOf(confirm).slice(0, 16)}`
   const done = `${restore} done`
@@ -40,7 +44,7 @@ export function marksOf(manifest: Manifest, confirm: string): Marks {
 
 const nameOf = ({ id }: Manifest): string => `${JOURNAL}${id}`
 
-/** What an earlier try of this point wrote, if it came so far. */
+/** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
 export async function readJournal(js: JetStream, manifest: Manifest): Promise<Journal | undefined> {
   const name = nameOf(manifest)
   const found = await findStream(js, name)
@@ -54,14 +58,14 @@ export async function readJournal(js: JetStream, manifest: Manifest): Promise<Jo
   )
 }
 
-/** In the place of one that was left by a restore that nobody went on with. */
+/** Writes the journal, replacing any journal left by an abandoned restore. */
 export async function writeJournal(js: JetStream, manifest: Manifest, journal: Journal): Promise<void> {
   const name = nameOf(manifest)
   const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`
   await removeJournal(js, manifest)
   const replicas = isClustered(js) ? 3 : 1
   const config = { name, subjects: [subject], storage: 'file', retention: 'limits', num_replicas: replicas, max_msgs: 1 }
-  // A cluster of fewer servers keeps it once.
+  // Fall back to one replica if the cluster has fewer than three servers.
   await js.ask(`STREAM.CREATE.${name}`, config).catch(() => js.ask(`STREAM.CREATE.${name}`, { ...config, num_replicas: 1 }))
   const stored = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
   const { stream } = stored.json<{ stream?: string }>()

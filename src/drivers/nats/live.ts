@@ -1,4 +1,4 @@
-/** A restore over live streams: everything that refuses it, and the copy on this worker that is compared before any of them is touched. */
+/** Restore in place for NATS: checks the preconditions and verifies a scratch restore before any live stream is changed. */
 import { statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -35,7 +35,7 @@ export function createLive(config: NatsSourceConfig, place: Place): LiveRestore 
           object: `${manifest.source}/${manifest.id}`,
         })
       } finally {
-        // The live ones are filled from the repository again: what was compared is not needed any more.
+        // The commit reads the snapshots from the repository again, so the scratch server is no longer needed.
         await destroyScratch(dir)
       }
     },
@@ -49,12 +49,12 @@ export function createLive(config: NatsSourceConfig, place: Place): LiveRestore 
 }
 
 /**
- * `<cluster or server>/<domain>/<account>/<digest of the names of the streams and of when each was made>`. Names alone are
- * the same in every environment; a stream that was made again is another one.
+ * Returns `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream
+ * names are the same in every environment and after a stream is recreated.
  */
 export async function fingerprintOf(config: NatsSourceConfig, js: JetStream): Promise<string> {
   const { server_name: name, server_id: id } = js.nc.info as unknown as Record<string, string | undefined>
-  // A server without a name of its own takes another at each start.
+  // A server without a configured name uses its ID, which changes at every start.
   const where = clusterOf(js) ?? (name === id ? 'unnamed' : name)
   const made = selected(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
   return [where, config.jsDomain ?? '-', await accountOf(js), digestOf(made.sort()).slice(0, 16)].join('/')
@@ -97,7 +97,7 @@ async function check({ config, js, manifest, confirm, choice }: Check): Promise<
 
 async function requireStreams({ config, js, manifest, confirm }: Omit<Check, 'choice'>): Promise<void> {
   const fingerprint = await fingerprintOf(config, js)
-  // Where a swap has begun its streams are not what they were: what was confirmed then is written down.
+  // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
   if (confirm !== '' && (await readJournal(js, manifest))?.confirm === confirm) return
   const target = 'the live streams have'
   requireConfirmed(manifest, confirm, { fingerprint, target, meaning: 'these are the streams to replace' })
@@ -117,7 +117,7 @@ function requireMode({ mode }: RestoreChoice, names: readonly string[], live: re
   })
 }
 
-/** The server would refuse it after the live stream was deleted. */
+/** Rejects overlapping subjects early. The server would reject them only after the live stream is deleted. */
 function requireNoOverlap(manifest: Manifest, names: readonly string[], live: readonly StreamInfo[]): void {
   for (const name of names) {
     const { subjects } = streamsIn(manifest)[name] ?? { subjects: [] }
@@ -145,7 +145,7 @@ interface Account {
   tiers?: object
 }
 
-/** What the account may hold; accounts with tiers are left to the server, which is asked before anything is deleted. */
+/** Checks the account's storage limits. Accounts with tiers are left to the server, which gets the restore request before any deletion. */
 async function requireRoom(js: JetStream, manifest: Manifest, names: readonly string[], live: readonly StreamInfo[]): Promise<void> {
   const { storage, memory, limits, tiers } = await js.ask<Account>('INFO')
   if (tiers) return
@@ -166,7 +166,7 @@ async function requireRoom(js: JetStream, manifest: Manifest, names: readonly st
   }
 }
 
-/** The folder for scratch instances, or where it would be made. */
+/** Returns `scratchDir` if it exists, otherwise the system's temporary directory. */
 async function nearest({ scratchDir = tmpdir() }: NatsSourceConfig): Promise<string> {
   return statfs(scratchDir).then(
     () => scratchDir,

@@ -1,4 +1,4 @@
-/** A snapshot back into a server: from a file that is known to be whole, since a pause of five seconds would end it. */
+/** Loads a snapshot into a server under an isolated stream configuration and recreates missing consumers. */
 import { createReadStream } from 'node:fs'
 import { HoldfastError } from '../../core/errors.ts'
 import type { StreamConfig, StreamInfo, StreamState } from './answers.ts'
@@ -6,12 +6,13 @@ import { API, answerOf, findStream, isApiError, type JetStream } from './jetstre
 import { MARK } from './quiet.ts'
 
 export interface Load {
-  /** With a mark of this very try in its metadata, by which a partial stream is known to be this one's. */
+  /** Its metadata must carry this attempt's marker, which identifies a partial stream as safe to delete. */
   config: StreamConfig
   state: StreamState
+  /** Path of the complete snapshot. It is downloaded first, because the server aborts a restore after a pause of five seconds. */
   file: string
   signal: AbortSignal
-  /** How many the server has taken. */
+  /** Called with the total number of bytes that the server has acknowledged. */
   onBytes(bytes: number): void
 }
 
@@ -20,8 +21,9 @@ const IN_FLIGHT = 8
 const ANSWER_MS = 60_000
 
 /**
- * Restores the stream. One that failed leaves a partial stream that takes messages: it is removed, but never one that
- * somebody else made under the same name.
+ * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so that stream is deleted if it
+ * carries this attempt's marker.
+ * @throws INTEGRITY if the server reports the snapshot as damaged.
  */
 export async function loadStream(js: JetStream, load: Load): Promise<StreamInfo> {
   const { config, state } = load
@@ -43,7 +45,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
   let taken = 0
   const send = async (chunk: Buffer) => {
     const reply = await js.nc.request(subject, chunk, { timeout: ANSWER_MS })
-    // Nothing is the acknowledgement; what failed answers with an error.
+    // An empty reply is the acknowledgement. Any other reply carries an error.
     if (reply.data.length > 0) answerOf(reply.string(), `STREAM.RESTORE.${config.name}`)
     taken += chunk.length
     onBytes(taken)
@@ -52,7 +54,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
     for await (const chunk of createReadStream(file, { highWaterMark: chunkBytes })) {
       signal.throwIfAborted()
       const sending = send(chunk as Buffer)
-      // Awaited below, perhaps not before another has failed.
+      // Avoid an unhandled rejection: the promise is awaited below, possibly after it has failed.
       sending.catch(() => {})
       sent.push(sending)
       if (sent.length >= IN_FLIGHT) await sent.shift()
@@ -64,7 +66,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
   }
 }
 
-/** Where the connection itself has gone, the next try finds the mark. */
+/** Deletes this attempt's partial stream. If the connection is closed, the next attempt finds the stream by its marker. */
 async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
   if (js.nc.isClosed()) return
   const found = await findStream(js, name).catch(() => undefined)

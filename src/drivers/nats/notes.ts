@@ -9,6 +9,7 @@ interface Restored {
   record: ConsumersRecord
 }
 
+/** Returns notes for the operator about the side effects of replacing these streams. */
 export function notesOf(streams: readonly Restored[]): string[] {
   const named = (which: (one: Restored) => boolean) => streams.filter(which).map(({ config }) => config.name)
   const about = (names: string[], say: (names: string) => string) => (names.length === 0 ? [] : [say(names.join(', '))])

@@ -1,7 +1,8 @@
 /**
- * Streams that take messages from one that is restored. Its creation time is new then, by which a sourcing stream knows
- * that it was made again: it would fetch everything once more. Told beforehand from which sequence on, it fetches what is
- * new and nothing twice. A mirror knows nothing of it, and would silently miss what comes up to its own last sequence.
+ * Handles followers: streams that mirror or source a stream that is being restored.
+ *
+ * A restored stream has a new creation time, so a sourcing stream would fetch all its messages again. Setting `opt_start_seq` beforehand
+ * prevents the duplicates. A mirror does not detect the restore and would silently skip all messages up to its own last sequence.
  */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -13,7 +14,7 @@ import { isOlder, KNOWS_ORIGINS } from './versions.ts'
 
 type Position = ConsumersRecord['sources'][number]
 
-/** The last sequence that the stream has after its restore. */
+/** Returns a stream's last sequence after the restore, or undefined if the stream is not restored. */
 export type LastSeq = (stream: string) => number | undefined
 
 export const lastSeqIn =
@@ -26,7 +27,7 @@ interface Follower {
   source: StreamSource
 }
 
-/** Live streams outside of the restore that take messages from one inside. */
+/** Returns the live streams that are not restored but copy from a restored stream. */
 function followers(live: readonly StreamInfo[], restored: LastSeq, of: (config: StreamConfig) => StreamSource[]): Follower[] {
   const outside = live.filter(({ config }) => restored(config.name) === undefined)
   return outside.flatMap((info) =>
@@ -37,9 +38,12 @@ function followers(live: readonly StreamInfo[], restored: LastSeq, of: (config: 
 const mirrorOf = ({ mirror }: StreamConfig): StreamSource[] => (mirror ? [mirror] : [])
 const sourcesOf = ({ sources }: StreamConfig): StreamSource[] => sources ?? []
 
-/** Throws SOURCE_UNFIT where a follower would be wrong afterwards, with what can be done about it. */
+/**
+ * Checks that no follower would miss or duplicate messages after the restore.
+ * @throws SOURCE_UNFIT otherwise.
+ */
 export async function requireFollowersFit(js: JetStream, config: NatsSourceConfig, restored: LastSeq): Promise<void> {
-  // A list does not say how far the sources are.
+  // The stream list omits source positions, so request each sourcing stream separately.
   const live = await Promise.all((await listStreams(js)).map((info) => (info.config.sources ? streamInfo(js, info.config.name) : info)))
   for (const { info, source } of followers(live, restored, mirrorOf)) {
     if (info.state.last_seq <= (restored(source.name) as number)) continue
@@ -64,12 +68,12 @@ function whyNot(js: JetStream, { sourcing }: NatsSourceConfig, info: StreamInfo,
   const version = js.nc.info?.version ?? ''
   if (sourcing === 'refuse') return 'sourcing: refuse is configured'
   if (isOlder(version, KNOWS_ORIGINS)) return `NATS ${version} cannot continue at a certain message`
-  // One that has fetched nothing says nothing either.
+  // A stream that has fetched nothing reports no position.
   const known = info.state.messages === 0 || positionOf(info.sources ?? [], source)?.seq !== undefined
   return known ? undefined : 'it does not report how far it has copied'
 }
 
-/** Tells the followers of a stream where to go on, before it is deleted. Says what was told. */
+/** Sets the resume sequence on the streams that source `origin`. Call it before `origin` is deleted. Returns notes for the operator. */
 export async function tellFollowers(js: JetStream, origin: string, restored: LastSeq): Promise<string[]> {
   const notes: string[] = []
   for (const { info } of followers(await listStreams(js), restored, sourcesOf)) {
@@ -85,8 +89,8 @@ export async function tellFollowers(js: JetStream, origin: string, restored: Las
 }
 
 /**
- * The sources of a stream with the sequence to go on from, for those whose origin is restored with it and, of a stream
- * that is restored itself, for all that it has fetched from: whether the others are what they were cannot be known.
+ * Returns the stream's sources with `opt_start_seq` set for each restored origin. If the stream is restored too (`itself`), this applies to
+ * every source with a recorded position, because the other origins may have been recreated.
  */
 export function continued(
   config: StreamConfig,
@@ -99,7 +103,7 @@ export function continued(
     const last = source.external ? undefined : restored(source.name)
     const fetched = positionOf(positions, source)?.seq
     if (fetched === undefined || (last === undefined && !itself)) return source
-    // What it has fetched beyond its restored origin is of a time that is gone.
+    // Sequences beyond the restored origin's last sequence will be reused for new messages.
     const from = Math.min(fetched, last ?? fetched) + 1
     notes.push(`${config.name} continues to copy from ${source.name} at message ${from}, which is now opt_start_seq in its configuration`)
     const { opt_start_time: _, ...rest } = source

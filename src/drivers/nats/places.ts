@@ -26,7 +26,7 @@ async function credentialsOf(config: NatsSourceConfig, { secret }: Secrets): Pro
   return {}
 }
 
-/** What is no key at all is told before the server is asked; the client's words might repeat it. */
+/** Validates a key before connecting. The client's own error is discarded because it might contain the secret. */
 function usable(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: Uint8Array): Authenticator {
   const authenticator = make(bytes)
   try {

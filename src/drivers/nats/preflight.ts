@@ -1,4 +1,4 @@
-/** Whether a capture can succeed, before it is begun. Changes nothing. */
+/** Read-only checks that a NATS backup can succeed. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
 import { serverOf, type StreamInfo } from './answers.ts'
@@ -38,7 +38,7 @@ export async function preflight(config: NatsSourceConfig, place: Place, context:
   })
 }
 
-/** A pattern that matches nothing is a misspelt name: silence would leave the stream out of every backup. */
+/** Fails if a pattern matches no stream. A misspelled name would otherwise omit the stream from every backup. */
 function selectionFinding({ streams: { include, exclude } }: NatsSourceConfig, all: StreamInfo[], chosen: StreamInfo[]): Finding {
   const names = all.map((info) => info.config.name)
   const empty = [...include, ...exclude].filter((pattern) => pattern !== '*' && matching(pattern, names).length === 0)
@@ -67,7 +67,7 @@ function memoryFinding(version: string, streams: StreamInfo[]): Finding | undefi
   }
 }
 
-/** A backup needs no server of its own; its proof does. */
+/** Checks the worker's `nats-server`. The check is optional, because backups run without it; verification needs it. */
 async function programFinding({ programs: { server } }: NatsSourceConfig, version: string, signal: AbortSignal): Promise<Finding> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
   const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })

@@ -4,10 +4,13 @@
  */
 import { type StreamConfig, without } from './answers.ts'
 
-/** The key of the metadata in which a restore writes what it does. */
+/** Stream metadata key that holds the restore marker. */
 export const MARK = 'holdfast-restore'
 
-/** What an update can give back: the stream in its true place, before anybody uses it. A mirror stays one, since none can be made later. */
+/**
+ * Returns a configuration that keeps a restored stream unchanged until it is verified: no public subjects, sources or expiry. A stream
+ * update can undo all of this. A mirror keeps its `mirror` setting, because an update cannot add it.
+ */
 export function quietConfig(config: StreamConfig, mark: string): StreamConfig {
   const off = ['allow_msg_ttl', 'allow_msg_schedules'].filter((field) => config[field] === true)
   return {
@@ -19,13 +22,13 @@ export function quietConfig(config: StreamConfig, mark: string): StreamConfig {
   }
 }
 
-/** On a server of its own, which is one, and has no other's disks. */
+/** Returns the isolated configuration for a standalone scratch server: file storage, one replica, no mirror and no reserved space. */
 export function scratchConfig(config: StreamConfig, mark: string): StreamConfig {
   const alone = without(config, ['mirror', 'mirror_direct', 'placement'])
   return { ...quietConfig(alone, mark), storage: 'file', num_replicas: 1, max_bytes: -1 }
 }
 
-/** Fields of the stream that its copy has otherwise. */
+/** Returns the names of the fields that differ between two configurations, ignoring `metadata`. */
 export function changedIn(config: StreamConfig, copy: StreamConfig): string[] {
   const fields = new Set([...Object.keys(config), ...Object.keys(copy)])
   return [...fields].filter((field) => field !== 'metadata' && JSON.stringify(config[field]) !== JSON.stringify(copy[field]))

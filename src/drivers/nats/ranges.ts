@@ -1,10 +1,10 @@
 /** Sets of sequences, kept as ranges: most streams have few gaps. */
 
-/** From and to, both within. */
+/** An inclusive range of sequences. Sets of sequences are stored as ranges because most streams have few gaps. */
 export type Range = readonly [number, number]
 
 export function createRanges(): { add(seq: number): void; all(): Range[] } {
-  // Slices are read side by side: what continues one of them is joined at once, what meets another at the end.
+  // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent ranges.
   const byEnd = new Map<number, [number, number]>()
   return {
     add(seq) {
@@ -27,7 +27,7 @@ export function createRanges(): { add(seq: number): void; all(): Range[] } {
   }
 }
 
-/** Whether a sequence is in one of the ranges, which are in order. */
+/** Returns true if `seq` is in one of the ranges, which must be sorted. */
 export function isIn(ranges: readonly Range[], seq: number): boolean {
   let low = 0
   let high = ranges.length - 1

@@ -1,4 +1,4 @@
-/** The small parts beside each snapshot: what the server answered, and the consumers with their positions. Read back as they were written. */
+/** Defines and reads the artifacts and manifest records that a recovery point holds for each stream. */
 import { blake3 } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -6,10 +6,10 @@ import type { ArtifactSource } from '../driver.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './answers.ts'
 import type { Range } from './ranges.ts'
 
-/** Roles of the artifacts of a stream. */
+/** Artifact roles of a stream. */
 export const ROLES = { snapshot: 'stream', answer: 'stream-config', consumers: 'consumers' } as const
 
-/** What `nats stream restore` looks for beside a snapshot. */
+/** Contents of `backup.json`, which `nats stream restore` expects next to a snapshot. */
 export interface Answer {
   config: StreamConfig
   state: StreamState
@@ -17,20 +17,23 @@ export interface Answer {
 
 export interface ConsumersRecord {
   stream: string
-  /** When the stream was made: a snapshot does not say it. */
+  /** Creation time of the stream. The snapshot does not include it. */
   created: string
-  /** How far it had come in each stream that it takes messages from. */
+  /** The stream's position in each of its sources. */
   sources: NonNullable<StreamInfo['sources']>
   consumers: ConsumerInfo[]
-  /** The snapshot was asked for without them. */
+  /** True if the snapshot was taken without consumers. */
   apart?: boolean
-  /** Sequences that the digest of its content is of, where those are not all: the others were removed during the capture. */
+  /**
+   * Sequences that the content digest covers. Set only if it covers fewer messages than the snapshot, for example after deletions during
+   * the backup.
+   */
   compared?: Range[]
 }
 
-/** What the manifest says of each stream, beside the inventory. */
+/** A stream's entry in `manifest.consistency.streams`. */
 export interface StreamRecord {
-  /** Of its artifacts. */
+  /** Folder of the stream's artifacts. */
   folder: string
   created: string
   /** Version of the server that made the snapshot. */
@@ -40,13 +43,16 @@ export interface StreamRecord {
   subjects: string[]
 }
 
-/** A folder's name that every store can keep. */
+/** Returns a folder name that is valid in every store: the URL-encoded stream name, or its hash if that is too long. */
 export function folderOf(stream: string): string {
   const encoded = encodeURIComponent(stream).replaceAll('*', '%2A')
   return encoded.length <= 200 ? encoded : blake3(Buffer.from(stream)).toString('hex')
 }
 
-/** Stream to its record; throws INTEGRITY where the manifest does not say. */
+/**
+ * Returns the manifest's stream records by stream name.
+ * @throws INTEGRITY if the manifest has none.
+ */
 export function streamsIn(manifest: Manifest): Record<string, StreamRecord> {
   const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
   if (streams) return streams
@@ -54,7 +60,10 @@ export function streamsIn(manifest: Manifest): Record<string, StreamRecord> {
   throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no streams`, { object })
 }
 
-/** The names that are wanted, all of them where none is chosen. */
+/**
+ * Returns the sorted names of the streams to restore: `parts`, or all streams by default.
+ * @throws INPUT_INVALID if a part is not in the recovery point.
+ */
 export function wantedOf(manifest: Manifest, parts: readonly string[] | undefined): string[] {
   const names = Object.keys(streamsIn(manifest)).sort()
   const unknown = parts?.find((part) => !names.includes(part))
@@ -82,7 +91,7 @@ export function partsOf(manifest: Manifest, name: string): StreamParts {
   return { ...record, name, snapshot: find(ROLES.snapshot), answer: find(ROLES.answer), consumers: find(ROLES.consumers) }
 }
 
-/** Everything of a stream but its snapshot. */
+/** All stored data of a stream except the snapshot bytes. */
 export interface StreamPoint extends Answer {
   parts: StreamParts
   record: ConsumersRecord

@@ -1,4 +1,4 @@
-/** A private server with the streams of a recovery point. */
+/** Restores the streams of a recovery point to a scratch server. */
 import { mkdir, rm, statfs, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -14,11 +14,11 @@ import { type ConsumersRecord, partsOf, readStream, type StreamPoint, streamsIn,
 import { connectCommand, destroyScratch, makeScratch, scratchUrl, startScratch, withScratch } from './server.ts'
 import { isOlder, programVersion } from './versions.ts'
 
-/** What a verification needs to know of a stream that the manifest does not say; kept beside the instance. */
+/** Details of a restored stream that verification needs and the manifest lacks. They are stored in the scratch directory. */
 export interface Kept extends Pick<ConsumersRecord, 'compared'> {
-  /** Consumers that the snapshot did not hold. */
+  /** Consumers that were missing from the snapshot and were recreated. */
   added: string[]
-  /** Fields of the configuration that the copy has otherwise. */
+  /** Configuration fields that differ on the scratch server. */
   changed: string[]
 }
 
@@ -96,13 +96,16 @@ async function requireVersion(program: string, manifest: Manifest, names: readon
   )
 }
 
-/** A stream whose snapshot a server of this version cannot read. */
+/** Returns the first stream whose snapshot comes from a server newer than `version`, if any. */
 export function newerThan(version: string, manifest: Manifest, names: readonly string[]): { name: string; version: string } | undefined {
   const name = names.find((one) => isOlder(version, streamsIn(manifest)[one]?.version ?? ''))
   return name === undefined ? undefined : { name, version: streamsIn(manifest)[name]?.version ?? '' }
 }
 
-/** The streams, and the largest of their snapshots beside them while it is read. */
+/**
+ * Requires free space for all streams plus the largest snapshot file, with a 10% margin.
+ * @throws SPACE_SHORT otherwise.
+ */
 export async function requireSpace(dir: string, manifest: Manifest, names: readonly string[]): Promise<void> {
   const parts = names.map((name) => partsOf(manifest, name))
   const need = parts.reduce((sum, { bytes }) => sum + bytes, 0) + Math.max(0, ...parts.map(({ snapshot }) => snapshot.plainBytes ?? 0))

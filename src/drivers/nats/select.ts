@@ -1,8 +1,8 @@
-/** Which streams of an account belong to a source, and in which order they are captured and restored. */
+/** Selects the streams that belong to a source and orders them for backup and restore. */
 import type { StreamConfig, StreamInfo } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
 
-/** Streams that a restore makes for itself while it works. */
+/** Name prefix of the journal streams that a restore in place creates. They are never backed up. */
 export const JOURNAL = 'HOLDFAST_RESTORE_'
 
 export function selected<T extends Pick<StreamInfo, 'config'>>(
@@ -17,14 +17,13 @@ export const matching = (pattern: string, names: readonly string[]): string[] =>
 
 const expression = (pattern: string): RegExp => new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
-/** Streams of the same account that it takes its messages from. */
+/** Returns the names of the streams in the same account that this stream mirrors or sources. */
 export function originsOf({ mirror, sources }: StreamConfig): string[] {
   return [...(mirror ? [mirror] : []), ...(sources ?? [])].filter(({ external }) => !external).map(({ name }) => name)
 }
 
 /**
- * Whoever takes messages from another stream comes after it. Backwards that is the order of a capture: a mirror is then
- * never ahead of its origin.
+ * Sorts streams so that each origin precedes its followers. Backups use the reverse order, so that a mirror is never ahead of its origin.
  */
 export function originsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
   const left = new Map(configs.map((config) => [config.name, config]))
@@ -41,7 +40,7 @@ export function originsFirst(configs: readonly StreamConfig[]): StreamConfig[] {
   return ordered
 }
 
-/** What a stream is to its users, by the names that the clients give. */
+/** Describes a stream as a plain stream, key-value bucket or object bucket, based on the `KV_` and `OBJ_` name prefixes. */
 export function holds(name: string): string {
   const [, kind, bucket] = /^(KV|OBJ)_(.+)$/s.exec(name) ?? []
   return kind === undefined ? 'stream' : `${kind === 'KV' ? 'key-value' : 'object'} bucket ${bucket}`

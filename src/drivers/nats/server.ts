@@ -1,4 +1,4 @@
-/** A private server: on loopback, for whoever has its token, with JetStream in its own folder. It outlives the worker, for those who look at it. */
+/** Manages a scratch NATS server, which listens on loopback, requires a token and keeps running after the worker exits. */
 import { randomBytes } from 'node:crypto'
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,42 +14,42 @@ const START_MS = 120_000
 const logOf = (dir: string): string => join(dir, 'server.log')
 const tokenOf = (dir: string): string => join(dir, 'token')
 
-/** An empty folder for it; what an earlier try left there goes first. */
+/** Creates an empty scratch directory with a new token. Removes any leftovers of an earlier attempt first. */
 export async function makeScratch(dir: string): Promise<void> {
   await destroyScratch(dir)
-  // The server runs as the worker does.
+  // The server runs as the worker's user.
   await makeOwnFolder(dir)
   await writeFile(tokenOf(dir), randomBytes(24).toString('hex'), { mode: 0o600 })
 }
 
-/** Starts it, or finds it running; resolves once JetStream answers. */
+/** Starts the server unless it is already running, and waits until JetStream responds. */
 export async function startScratch(program: string, dir: string, signal?: AbortSignal): Promise<void> {
   if ((await processesIn(dir)).length === 0) {
     for (const stale of await portFiles(dir)) await rm(join(dir, stale))
     const configFile = join(dir, 'server.conf')
     await writeFile(configFile, await configuration(dir), { mode: 0o600 })
-    // A session of its own: the end of the worker does not end it.
+    // Start a new session, so that the server survives the worker.
     const script = 'exec setsid --fork "$0" -c "$1" >>"$2" 2>&1 </dev/null'
     await run({ program: 'sh', args: ['-c', script, program, configFile, logOf(dir)], cwd: dir }, { signal })
   }
   const answers = async () => {
     if (await withScratch(dir, signal, (js) => js.ask('INFO')).catch(() => undefined)) return true
     signal?.throwIfAborted()
-    // Asked after it did not answer: one that ends in between is seen the next time.
+    // The process check follows the failed request. If the server exits after the check, the next poll detects it.
     if ((await processesIn(dir)).length === 0) throw await notStarted(dir)
     return false
   }
   await until(answers, { timeoutMs: START_MS, everyMs: 50, what: `the NATS server in ${dir}`, signal })
 }
 
-/** The port is the kernel's choice, which the server writes into a file. */
+/** Builds the server configuration. The kernel chooses the port, and the server writes it to a `.ports` file. */
 async function configuration(dir: string): Promise<string> {
   const lines = [
     'listen: "127.0.0.1:-1"',
     `ports_file_dir: ${JSON.stringify(dir)}`,
     'server_name: "holdfast-scratch"',
     `authorization { token: ${JSON.stringify(await readFile(tokenOf(dir), 'utf8'))} }`,
-    // A stream may hold larger messages than a server takes by default.
+    // A stream may hold messages larger than the default limit.
     'max_payload: 64MB',
     'max_pending: 256MB',
     `jetstream { store_dir: ${JSON.stringify(join(dir, 'store'))} }`,
@@ -77,11 +77,11 @@ function scratchPlace(dir: string): Place {
 export const withScratch = <T>(dir: string, signal: AbortSignal | undefined, work: (js: JetStream) => Promise<T>): Promise<T> =>
   withJetStream(scratchPlace(dir), signal, work)
 
-/** For a person: the token is read where the command runs. */
+/** Returns a shell command for the operator. It reads the token from its file, so the token is not printed. */
 export const connectCommand = (dir: string, url: string): string =>
   `NATS_URL=${url} NATS_USER="$(cat ${shellWord(tokenOf(dir))})" nats stream ls`
 
-/** Ends what runs in the folder and removes it. May be called twice, and by another process than the one that started it. */
+/** Stops the server and removes its directory. Idempotent, and may be called from any process. */
 export async function destroyScratch(dir: string): Promise<void> {
   await requireOwnFolder(dir)
   await stopProcessesIn(dir)

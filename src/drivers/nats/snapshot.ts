@@ -1,7 +1,8 @@
 /**
- * A snapshot as a stream of bytes. The server sends chunks and waits for their acknowledgement: that is how whoever reads
- * here slows it down, and why memory stays constant. It gives up where it may send nothing for five seconds, so a reader
- * that pauses longer is bridged: every two seconds one chunk more is taken into memory, up to a limit.
+ * Reads a JetStream snapshot as a byte stream with backpressure.
+ *
+ * The server waits for chunks to be acknowledged, which keeps memory use constant. It aborts the snapshot if it cannot send for five
+ * seconds. While the reader is stalled, one extra chunk is therefore acknowledged and buffered every two seconds, up to `BRIDGE_BYTES`.
  */
 import { Readable } from 'node:stream'
 import { createInbox, type Msg, type Subscription } from 'nats'
@@ -10,19 +11,19 @@ import type { StreamConfig, StreamState } from './answers.ts'
 import { answerOf, findStream, type JetStream } from './jetstream.ts'
 
 export interface Snapshot {
-  /** What the server answered, byte by byte: `config` and `state`, which the snapshot itself does not hold. */
+  /** The server's raw response. It holds `config` and `state`, which are not in the snapshot itself. */
   answer: Buffer
   config: StreamConfig
   state: StreamState
-  /** Ends only where the server says that this was all of it. */
+  /** Ends normally only after the server signals the end of the snapshot. */
   stream: Readable
 }
 
 export interface SnapshotOptions {
-  /** When the stream was made: one that was made again meanwhile is another one. */
+  /** Creation time of the stream, used to detect that it was deleted and recreated. */
   created: string
   withoutConsumers?: boolean
-  /** For tests. */
+  /** This option and the following ones are for tests. */
   chunkBytes?: number
   windowBytes?: number
   bridgeEveryMs?: number
@@ -99,7 +100,10 @@ async function* chunksOf(reading: Reading): AsyncGenerator<Buffer> {
   }
 }
 
-/** A chunk says its length and number where it is answered; the last, which is not whole, says nothing. */
+/**
+ * Checks a chunk against the length and number in its reply subject. Returns 1, or 0 for the final partial chunk, which has no reply
+ * subject.
+ */
 function requireNext(stream: string, { reply, data }: Msg, index: number): number {
   if (!reply) return 0
   const [length, number] = reply.split('.').slice(-2).map(Number)
@@ -113,7 +117,7 @@ async function requireEnd({ js, stream, created }: Reading, end: Msg): Promise<v
   throw lost(stream, `${end.headers?.code} ${end.headers?.description}`)
 }
 
-/** The end of a snapshot of less than one chunk has no status; what failed has one other than 204. */
+/** Detects a failure. A successful end has status 204, or no status if the snapshot is smaller than one chunk. */
 const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
 
@@ -130,9 +134,9 @@ const lost = (stream: string, why: string): HoldfastError =>
 
 interface Arrivals {
   add(arrived: Msg | Error): void
-  /** Undefined where nothing comes in that time. */
+  /** Returns the next message, or undefined after the timeout. */
   next(timeoutMs: number): Promise<Msg | Error | undefined>
-  /** Lets the server send one more, unless it was let already. */
+  /** Acknowledges the chunk, unless it was already acknowledged during a stall. */
   taken(message: Msg): void
   close(): void
 }
@@ -157,7 +161,7 @@ function createArrivals({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_
   }, bridgeEveryMs / 2)
   return {
     add(arrived) {
-      // What failed is known at once: nobody needs the rest.
+      // Report a failure first, because the queued chunks are no longer useful.
       if (hasFailed(arrived)) waiting.unshift(arrived)
       else waiting.push(arrived)
       wake()

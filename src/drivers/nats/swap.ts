@@ -1,7 +1,9 @@
 /**
- * Each live stream replaced by the one of the point. The bytes are on this worker, compared, before the live one is deleted;
- * the new one is restored where nobody can publish to it, compared, and only then opened. A swap that was killed goes on:
- * what is done says so itself, and what was about to be deleted is written down on the server.
+ * Commits a restore in place by replacing each live stream with the stream from the recovery point.
+ *
+ * The snapshot is downloaded and checked before the live stream is deleted. The new stream is restored in isolation, verified, and only
+ * then opened to clients. An interrupted commit can resume: markers in the stream metadata identify finished streams, and a journal on the
+ * server lists the streams that may be deleted.
  */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -26,7 +28,7 @@ export interface Swap {
   manifest: Manifest
   confirm: string
   filling: Filling
-  /** Everything that refuses a restore, asked once more where nothing has been touched yet. */
+  /** Repeats the precondition checks. Called only if no stream has been changed yet. */
   fresh(js: JetStream): Promise<void>
 }
 
@@ -57,14 +59,14 @@ export async function swap(options: Swap): Promise<Swapped> {
   return { ...done, notes: [...work.notes, ...notesOf(wanted)] }
 }
 
-/** Origins first: whoever fetches from one finds it as it has to be. */
+/** Reads the stored streams and sorts origins first, so that each follower finds its origin already restored. */
 async function readWanted(manifest: Manifest, { source }: Filling, names: readonly string[]): Promise<StreamPoint[]> {
   const all = new Map<string, StreamPoint>()
   for (const name of names) all.set(name, await readStream(manifest, source, name))
   return originsFirst([...all.values()].map(({ config }) => config)).map(({ name }) => all.get(name) as StreamPoint)
 }
 
-/** What may be deleted, as it was confirmed; undefined where an earlier try has done all of it. */
+/** Resumes or creates the journal. Returns undefined if an earlier attempt has already restored every stream. */
 async function openJournal({ js, manifest, confirm, fresh }: Swap, names: readonly string[], marks: Marks): Promise<Journal | undefined> {
   const found = await readJournal(js, manifest)
   if (found?.confirm === confirm) return found
@@ -93,7 +95,7 @@ async function swapStream(work: Work, { parts, config, state, record }: StreamPo
     work.notes.push(`${name} had ${config.num_replicas} replicas, but a single server keeps only one`)
   const onBytes = (bytes: number) => context.onProgress({ phase: `restore ${name}`, bytes })
   const load = { config: quietConfig(placed, marks.begun), state, file, signal: context.signal, onBytes }
-  // Asked first: where the server refuses the stream for another reason than that it is there, nothing was deleted.
+  // Try the restore before deleting. If the server rejects it for any reason other than a name conflict, the live stream survives.
   await loadStream(js, load).catch(async (error: unknown) => {
     if (!isApiError(error, API.exists)) throw error
     await deleteReplaced(work, name)
@@ -113,7 +115,10 @@ async function swapStream(work: Work, { parts, config, state, record }: StreamPo
 
 const placedOn = (js: JetStream, config: StreamConfig): StreamConfig => (isClustered(js) ? config : { ...config, num_replicas: 1 })
 
-/** Only what was confirmed, or a half of this same restore. Looked at right before, since a deletion names no more than a name. */
+/**
+ * Deletes a stream only if it is the confirmed one or a partial stream of this restore. The API deletes by name alone, so the check runs
+ * immediately before the deletion.
+ */
 async function deleteReplaced({ js, marks, journal }: Work, name: string): Promise<void> {
   const found = await findStream(js, name)
   if (!found) return
@@ -128,7 +133,7 @@ function madeAgain(name: string): HoldfastError {
   })
 }
 
-/** The live one is gone by now: whoever reads this has to know how to go on. */
+/** Adds instructions for resuming to an error that occurred after the live stream was deleted. */
 function left({ manifest, confirm }: Work, name: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
   const { code, message, object, details, retryable } = error
@@ -168,7 +173,7 @@ async function requireEqual(
   })
 }
 
-/** From here on it is used: its own subjects, sources and limits, in one step. */
+/** Opens the stream to clients by restoring its subjects, sources and limits in one update. */
 async function open(work: Work, config: StreamConfig, record: ConsumersRecord): Promise<void> {
   const { js, marks, notes, restored } = work
   const { sources, notes: told } = continued(config, record.sources, restored, { itself: true })

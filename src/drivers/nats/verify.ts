@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on a scratch server that a restore filled. */
+/** Verifies restored NATS streams against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
@@ -43,7 +43,7 @@ async function engineStarts(config: NatsSourceConfig, { signal }: DriverContext,
   }
 }
 
-/** Each stream that was restored: a choice of parts has the others nowhere. */
+/** Compares each restored stream and checks that no others exist. Skips streams that were not selected for the restore. */
 async function contents(
   js: JetStream,
   context: DriverContext,
@@ -73,7 +73,7 @@ async function keptOf(dir: string, folder: string): Promise<Kept | undefined> {
   return text === undefined ? undefined : (JSON.parse(text) as Kept)
 }
 
-/** One question of the user's own: a failure to ask it is its answer. */
+/** Runs a user-defined check. An API error fails the check and is not thrown. */
 async function ask(js: JetStream, signal: AbortSignal, { name, ...question }: UserAssertion): Promise<Assertion> {
   const {
     stream,

@@ -2,7 +2,7 @@
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 
-/** `2.15.2`, as the program says. */
+/** Returns the version that `program --version` prints, such as `2.15.2`. */
 export async function programVersion(program: string, signal?: AbortSignal): Promise<string> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const found = /v?(\d+\.\d+\.\d+)/.exec(stdout)?.[1]
@@ -10,16 +10,19 @@ export async function programVersion(program: string, signal?: AbortSignal): Pro
   throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
-/** By major and minor version: between those the format of a snapshot and the fields of a configuration change. */
+/**
+ * Compares major and minor versions only. Snapshot formats and configuration fields change between those, and older servers cannot read
+ * newer snapshots.
+ */
 export function isOlder(version: string, than: string): boolean {
   const [left, right] = [version, than].map((text) => text.split('.').map((part) => Number.parseInt(part, 10)))
   const [major, minor] = [0, 1].map((index) => (left?.[index] ?? 0) - (right?.[index] ?? 0)) as [number, number]
   return major < 0 || (major === 0 && minor < 0)
 }
 
-/** From here on a snapshot holds the messages of its moment and no later ones, and streams in memory have snapshots too. */
+/** First version whose snapshots exclude later messages and support memory streams. */
 export const EXACT_SNAPSHOTS = '2.15'
-/** From here on a sourcing stream notices that its origin was made again. */
+/** First version in which a sourcing stream detects that its origin was recreated. */
 export const KNOWS_ORIGINS = '2.15'
-/** From here on streams have metadata, in which a restore says what it has done. */
+/** Oldest supported version. It introduced stream metadata, which holds the restore marker. */
 export const OLDEST = '2.10'

@@ -1,9 +1,9 @@
-/** What PostgreSQL's own manifest says of a backup. */
+/** Extracts PostgreSQL's `backup_manifest` from the tar stream of pg_basebackup and summarizes it. */
 import { HoldfastError } from '../../core/errors.ts'
 
 export interface TakenFacts {
   files: number
-  /** Of the files as they are in the backup: an incremental one has less than the cluster. */
+  /** Total size of the files in the backup. For an incremental backup this is less than the size of the cluster. */
   bytes: number
   timeline: number
   lsnStart: string
@@ -17,7 +17,7 @@ interface Manifest {
 
 export function factsIn(text: string): TakenFacts {
   const { Files: files, 'WAL-Ranges': ranges } = JSON.parse(text) as Manifest
-  // A backup of a standby that followed a new primary meanwhile has more than one: the newest comes first.
+  // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
   const [last, first] = [ranges[0], ranges.at(-1)]
   if (!last || !first) throw new HoldfastError('INTEGRITY', 'the backup manifest names no WAL', { object: 'WAL-Ranges' })
   return {

@@ -1,4 +1,4 @@
-/** Taking a point: the files by pg_basebackup, then a mark in the log that a restore can be held to, and the log up to it. */
+/** Takes a backup: runs pg_basebackup, writes a restore point, and stores the WAL up to that restore point in the recovery point. */
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -32,7 +32,7 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
   const server = await describeServer(connection)
   const root = config.scratchDir ?? tmpdir()
   await removeForgotten(root, PREFIX)
-  // The same for every try: what one left that was killed goes with the next.
+  // All attempts use the same directory, so a retry removes the leftovers of a killed attempt.
   const folder = join(root, `${PREFIX}${on.source}-${id}`)
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true, mode: 0o700 })
@@ -76,7 +76,12 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
 
 const PREFIX = 'holdfast-basebackup-'
 
-/** A WAL sender that waits for a checkpoint or the archive does not see that its program has gone, and a standby may need its place. */
+/**
+ * Runs `use` with a connection string that names this attempt, and terminates the WAL senders of earlier or failed attempts.
+ *
+ * A WAL sender that waits for a checkpoint or for the archiver does not notice that pg_basebackup has exited. It keeps occupying one of
+ * `max_wal_senders`, which a standby may need.
+ */
 async function withSender<T>(
   on: Capturing,
   context: DriverContext,
@@ -92,7 +97,7 @@ async function withSender<T>(
   try {
     return await use(formatConnection({ ...parseConnection(connection), application_name: nameOf(attempt) })).finally(() => ended.abort())
   } catch (error) {
-    // Where the server is unreachable, the first error says more.
+    // Ignore a failure to terminate the session. If the server is unreachable, the original error is more informative.
     await endSessions(connection, [nameOf(attempt)]).catch(() => {})
     throw (await stalled) ?? error
   }
@@ -107,7 +112,7 @@ interface Server {
   systemId: string
   segmentBytes: number
   bytes: number
-  /** Who looks at a restored copy: nobody has to be given rights for that. */
+  /** A superuser that can log in. Restored instances are inspected as this role, so that no grants are needed. */
   superuser: string | null
 }
 
@@ -124,7 +129,7 @@ async function describeServer(connection: string): Promise<Server> {
   })
 }
 
-/** As the shared part of the physical drivers reads it from a manifest. */
+/** Builds `consistency.backup` of the manifest, in the shape that `getPhysicalBackup` reads. */
 async function describeBackup(
   { config, connection }: Capturing,
   { facts, type, manifest }: Taken,
@@ -139,7 +144,7 @@ async function describeBackup(
     walStart: wal(segmentOf(parseLsn(lsnStart), segmentBytes)),
     walStop: wal(segmentBefore(parseLsn(lsnStop), segmentBytes)),
     lsnStop,
-    // Whole seconds: the backup had ended by then, or less than a second later.
+    // Rounded down to whole seconds, so the backup may have ended up to one second later.
     stoppedAt: new Date(Math.floor((await now(connection)) / 1000) * 1000).toISOString(),
     manifestDigest: manifest.blake3,
     segmentBytes,
@@ -155,7 +160,7 @@ const now = (connection: string): Promise<number> =>
     return rows[0]?.now.getTime() ?? 0
   })
 
-/** With it the point can be restored also when the archive has lost this part of the log. */
+/** Copies WAL segments from the archive into the recovery point, so that it can be restored even if the archive loses them. */
 async function storeLog(
   log: ShippedLog,
   wanted: readonly string[],

@@ -1,10 +1,11 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the postgres-basebackup driver. */
 import { z } from 'zod'
 import { schedulesOf } from '../../config/schema/every-source.ts'
 import { duration, name } from '../../config/schema/values.ts'
 import { postgresSource } from '../postgres-common/config.ts'
 import { clusterPlace } from '../postgres-physical/config.ts'
 
+/** Schema of a source with `driver: postgres-basebackup`. */
 export const basebackupSource = z.strictObject({
   driver: z.literal('postgres-basebackup'),
   ...postgresSource,

@@ -1,6 +1,7 @@
 /**
- * PostgreSQL, physically, with nothing but its own programs: pg_basebackup, pg_combinebackup, and `holdfast wal-push` for the log.
- * The backups are in the recovery points, so that they are copied, expired and encrypted as those of any other source.
+ * Physical PostgreSQL driver that uses only pg_basebackup and pg_combinebackup, with `holdfast wal-push` as the WAL archiver.
+ *
+ * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other artifacts.
  */
 import type { Manifest } from '../../core/records.ts'
 import { windowsOf } from '../../core/planning.ts'
@@ -70,7 +71,7 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
       const hasTarget = (options.to ?? options.choice?.to) !== undefined
       return restorePhysical(await restoring(manifest, source, hasTarget), context, manifest, options)
     },
-    // The server asks the worker for its log: who starts it by hand would wait for ever.
+    // A restore in place needs `service`. The recovering server gets its WAL from the worker, so it cannot be started by hand later.
     ...(dataDir !== undefined && service !== undefined && config.group === undefined
       ? { live }
       : {
@@ -99,7 +100,7 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
   }
 }
 
-/** By the labels that the server itself left in its log. */
+/** Computes the recoverable windows from the backup history files that the server wrote to the WAL archive. */
 async function windowOf(log: ShippedLog) {
   const [archive, backups] = await Promise.all([log.archive(), log.backups()])
   const bases = backups.map(({ name, wal, lsn, at }) => ({

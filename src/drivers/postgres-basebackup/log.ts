@@ -1,4 +1,4 @@
-/** The log of the cluster, which `holdfast wal-push` archives. */
+/** Read access to the WAL archive that `holdfast wal-push` fills. */
 import { HoldfastError } from '../../core/errors.ts'
 import { type Archive, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
 import { heldIn, postgresLog } from '../../wal/contents.ts'
@@ -9,7 +9,7 @@ import { findRecord } from '../../wal/record.ts'
 import type { WalArchive } from '../postgres-physical/engine.ts'
 
 export interface ShippedLog extends WalArchive {
-  /** The base backups that the server noted in its log: where each begins, and when it ended. */
+  /** Lists the backup history files in the archive, with the start position of each backup and the time the file was archived. */
   backups(): Promise<{ name: string; wal: string; lsn(segmentBytes: number): string; at: string }[]>
   segmentBytes(): Promise<number>
 }
@@ -42,7 +42,10 @@ export function shippedLog(name: string, open: () => Promise<FetchingArchive>): 
   }
 }
 
-/** For a restore that needs only the log in its recovery point: it works while the archive is unreachable. */
+/**
+ * Returns an empty archive, for a restore that needs only the WAL in its recovery point. Such a restore works while the real archive is
+ * unreachable.
+ */
 export function emptyLog(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): ShippedLog {
   return {
     stanza: name,
@@ -54,13 +57,13 @@ export function emptyLog(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): Sh
   }
 }
 
-/** The name has the segment, and the position in it. */
+/** Returns the start LSN that the name of a backup history file encodes as `<segment>.<offset>.backup`. */
 function beginningIn(name: string, segmentBytes: number): string {
   const { number } = parseSegmentName(name.slice(0, 24), segmentBytes) ?? { number: 0 }
   return formatLsn(BigInt(number) * BigInt(segmentBytes) + BigInt(`0x${name.slice(25, 33)}`))
 }
 
-/** As a driver is given it. */
+/** Returns the named archive, which is opened on first use. If opening fails, the next call retries it. */
 export function openLog(name: string, archive: ((name: string) => Promise<FetchingArchive>) | undefined): ShippedLog {
   let opened: Promise<FetchingArchive> | undefined
   return shippedLog(name, () => {

@@ -1,8 +1,8 @@
 /**
- * A program: lets a tar archive of pg_basebackup through, and keeps the backup manifest in it, which the next incremental backup
- * is made with. In a process of its own, since every byte passes through it.
+ * Child process that copies the tar stream of pg_basebackup from stdin to stdout and saves its `backup_manifest`, which the next
+ * incremental backup needs. It runs outside the worker because every byte of the backup passes through it.
  *
- *     manifest-program.ts FILE     the manifest goes into FILE, and what it says of the backup into FILE.json
+ * Usage: `manifest-program.ts FILE` writes the manifest to FILE and its summary to FILE.json.
  */
 import { closeSync, openSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
@@ -20,7 +20,7 @@ function main([file = '']: string[]): void {
     writeAll(1, buffer.subarray(0, length))
   }
   closeSync(kept)
-  // pg_basebackup ended early then, and says why itself.
+  // A missing manifest means that pg_basebackup exited early. It reports its own error.
   if (!reader.found()) return
   writeFileSync(`${file}.partial`, JSON.stringify(factsIn(readFileSync(file, 'utf8'))))
   renameSync(`${file}.partial`, `${file}.json`)

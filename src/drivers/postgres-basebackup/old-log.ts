@@ -1,4 +1,8 @@
-/** What of the archived log no moment of the recoverable window needs any more. Recovery points hold what they need for themselves. */
+/**
+ * Selects the archived WAL that the point-in-time recovery window no longer needs.
+ *
+ * Older recovery points stay restorable, because each one contains its own WAL.
+ */
 import { seconds } from '../../core/duration.ts'
 import type { Manifest } from '../../core/records.ts'
 import { parseSegmentName } from '../../core/wal.ts'
@@ -14,7 +18,10 @@ interface OwnFacts {
 
 export const factsOf = (manifest: Manifest): OwnFacts => (manifest.consistency['backup'] as OwnFacts | undefined) ?? {}
 
-/** Those that a recovery to a moment since then may begin with: the newest of before it, and all that are newer. Oldest first. */
+/**
+ * Returns the base backups that cover all times from `since` (epoch milliseconds): the newest backup completed by then and all later
+ * backups, oldest first.
+ */
 export function basesSince(points: readonly Manifest[], since: number): Manifest[] {
   const sorted = points.toSorted((a, b) => Date.parse(a.completedAt) - Date.parse(b.completedAt))
   const first = sorted.findLastIndex(({ completedAt }) => Date.parse(completedAt) <= since)
@@ -33,7 +40,7 @@ export function planLog(
   if (bases.length === 0 && archive === wal.archive) return { go: [], left: 'no recovery point uses it yet' }
   const { segmentBytes } = factsOf(bases[0] ?? ({ consistency: {} } as Manifest))
   const numberOf = (name: string) => parseSegmentName(name.slice(0, 24), segmentBytes)?.number ?? 0
-  // A restore in place to an earlier moment goes on from there: a newer backup may begin at an older position.
+  // Take the minimum over all bases. After a restore in place to an earlier time, a newer backup may start at a lower WAL position.
   const [from, by] = bases
     .map((manifest) => [numberOf(backupOf(manifest).walStart), manifest.id] as const)
     .reduce((one, other) => (other[0] < one[0] ? other : one), [Number.POSITIVE_INFINITY, ''] as const)

@@ -1,4 +1,4 @@
-/** What a restore needs of a backup that is in the recovery point itself. */
+/** Restore engine for backups whose files are stored in the recovery point. */
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
@@ -18,11 +18,11 @@ interface Point {
   binDir: string
 }
 
-/** Everything about the log; the backup itself only with a point. */
+/** Returns the part of the restore engine that needs only the WAL archive and no recovery point. */
 export function liveEngine(log: ShippedLog, osUser: string | undefined) {
   return {
     ...log,
-    // pg_basebackup writes no cluster with tablespaces to its output.
+    // pg_basebackup cannot write a cluster with tablespaces to stdout, so these backups never have any.
     tablespaces: async () => [],
     serveWal: <T>(options: { workDir: string; signal: AbortSignal }, use: (signal: AbortSignal) => Promise<T>) =>
       serveWal(log, { ...options, osUser }, use),
@@ -50,7 +50,7 @@ async function unpack({ manifest, artifacts, binDir }: Point, osUser: string | u
   const user = postgresUser(osUser)
   const archives = filesOf(manifest)
   const folders = archives.map((_, index) => (archives.length === 1 ? dataDir : join(workDir, `backup-${index}`)))
-  // The parts lie beside the whole until they are combined.
+  // The extracted backups and the combined result are on disk at the same time.
   if (archives.length > 1) await requireSpace(workDir, 2 * manifest.sizeBytes)
   for (const [index, archive] of archives.entries()) {
     const folder = folders[index] as string

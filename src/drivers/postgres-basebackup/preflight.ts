@@ -1,4 +1,4 @@
-/** Looking at a cluster before a backup: nothing is changed, each finding says what to do. */
+/** Read-only checks of a cluster before a backup with pg_basebackup. */
 import { seconds } from '../../core/duration.ts'
 import type { Preflight } from '../driver.ts'
 import { collationFinding } from '../postgres-common/collations.ts'
@@ -11,7 +11,7 @@ import type { BasebackupConfig } from './config.ts'
 
 type Found = Preflight['findings'][number]
 
-/** The first that can take incremental backups. */
+/** First major version of PostgreSQL that supports incremental backups. */
 const INCREMENTAL = 17
 
 export async function preflight(config: BasebackupConfig, connection: string, signal: AbortSignal): Promise<Preflight> {

@@ -1,6 +1,8 @@
 /**
- * The log on demand. A restored server has neither the keys nor access to the repository: its restore_command asks in a folder,
- * and the worker, which has both, lays the segment there.
+ * Delivers archived WAL to a recovering server on demand.
+ *
+ * The server has neither the encryption keys nor access to the repository. Its `restore_command` creates a request file in a shared
+ * directory, and the worker answers by placing the segment there.
  */
 import { chmod, readdir, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,13 +14,13 @@ import type { WalArchive } from '../postgres-physical/engine.ts'
 
 const FOLDER = 'served-wal'
 const PROGRAM = 'ask-for-wal'
-/** There while somebody answers. */
+/** Marker file that exists while a worker is answering requests. */
 const SERVED = 'served'
 const ASKED = '.asked'
-/** A server that ends its recovery reads its last segment again. */
+/** Number of delivered files to keep. A server reads its last segment again at the end of recovery. */
 const KEPT = 2
 
-/** Ends with 1 where the archive has no such file, and with 2 where nobody answers. */
+/** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
 const SCRIPT = `#!/bin/sh
 # Written by Holdfast. The worker that restores this server has the keys of the log: it is asked for each file.
 folder="$(dirname "$0")/${FOLDER}"
@@ -51,14 +53,14 @@ export interface Serving {
   signal: AbortSignal
 }
 
-/** Answers while `use` runs, whose signal is aborted where the archive cannot be read. */
+/** Answers WAL requests while `use` runs. The signal passed to `use` aborts if the archive cannot be read. */
 export async function serveWal<T>(
   archive: Pick<WalArchive, 'archiveGet'> & { segmentBytes(): Promise<number> },
   { workDir, osUser, signal }: Serving,
   use: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const folder = join(workDir, FOLDER)
-  // What was in its place by an earlier try has no recovery any more.
+  // The directory is missing if an earlier attempt already finished the restore in place. No WAL is needed then.
   if (!(await isThere(folder))) return use(signal)
   const [failed, ended] = [new AbortController(), new AbortController()]
   await writeFile(join(folder, SERVED), '')
@@ -95,7 +97,7 @@ async function answerIn(
   const answer = async (name: string): Promise<void> => {
     const early = ahead.get(name)
     ahead.delete(name)
-    // What was not there when it was fetched ahead may have been archived since.
+    // If the prefetch found nothing, fetch again, because the file may have been archived since.
     if (!(await early) && !(await fetch(name))) return
     await rename(join(folder, `${name}.fetched`), join(folder, name))
     laid.push(name)

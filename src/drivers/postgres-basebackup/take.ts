@@ -1,4 +1,4 @@
-/** One run of pg_basebackup, stored as it comes: all files of the cluster, or only the blocks that changed since another backup. */
+/** Runs pg_basebackup and streams its full or incremental backup into the repository. */
 import { readFile, rm } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -11,9 +11,9 @@ import { pgEnvironment } from '../postgres-common/words.ts'
 import { sessionName } from '../postgres-common/watch-sessions.ts'
 import type { TakenFacts } from './backup-manifest.ts'
 
-/** Archives of a backup, in the order in which pg_combinebackup takes them. */
+/** Artifact role of the tar archives. They are listed in the order that pg_combinebackup expects. */
 export const FILES = 'files'
-/** What the next incremental backup is made with. */
+/** Artifact role of PostgreSQL's `backup_manifest`, which the next incremental backup needs. */
 export const MANIFEST = 'backup-manifest'
 
 const PROGRAM = fileURLToPath(new URL(`./manifest-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
@@ -22,7 +22,7 @@ export interface Taking {
   binDir: string
   connection: string
   startFast: boolean
-  /** An existing folder of this try's own. */
+  /** An existing scratch directory for this attempt. */
   folder: string
   sink: ArtifactSink
   context: DriverContext
@@ -30,7 +30,7 @@ export interface Taking {
 
 export interface Taken {
   type: 'full' | 'incremental'
-  /** Those of the backups that it builds on come first. */
+  /** The tar archives of the backup chain, starting with the full backup. */
   files: Artifact[]
   manifest: Artifact
   facts: TakenFacts
@@ -39,7 +39,10 @@ export interface Taken {
 
 export const filesOf = ({ artifacts }: Pick<Manifest, 'artifacts'>): Artifact[] => artifacts.filter(({ role }) => role === FILES)
 
-/** An incremental backup where one can be built on the base; where the server refuses that, a full one, with the reason. */
+/**
+ * Takes an incremental backup if the request has a usable base, and a full backup otherwise. If the server refuses the incremental backup,
+ * falls back to a full backup and adds a warning.
+ */
 export async function takeFiles(taking: Taking, { id, base, baseSource }: CaptureRequest): Promise<Taken> {
   const before = base?.artifacts.find(({ role }) => role === MANIFEST)
   if (!base || !before || !baseSource) return take(taking, id, [])
@@ -54,7 +57,7 @@ export async function takeFiles(taking: Taking, { id, base, baseSource }: Captur
   }
 }
 
-/** The server says what is missing of its summaries of the log, or that the backup is of another cluster; or it is older than 17. */
+/** Matches the reasons for refusing an incremental backup: missing WAL summaries, a base from another cluster, or a version before 17. */
 const CANNOT_BUILD = /(?:ERROR|error): .*(?:summar|system identifier|manifest|incremental backup)|option '--incremental/
 
 const reasonIn = (error: unknown): string => /ERROR: +(.*)/.exec(messageOf(error))?.[1] ?? messageOf(error).split('\n')[0] ?? ''
@@ -84,7 +87,7 @@ async function take(taking: Taking, id: string, before: Artifact[], manifest?: s
   }
 }
 
-/** The log is not in it: the server has archived it, and keeps nothing for the backup. */
+/** Builds the pg_basebackup command. The backup includes no WAL, because the server archives it and need not retain any for the backup. */
 function backupCommand({ binDir, connection, startFast }: Taking, id: string, manifest: string | undefined): Command {
   return {
     program: join(binDir, 'pg_basebackup'),

@@ -1,18 +1,18 @@
-/** Reads the headers of a tar archive as it passes, and hands out the content of one member. */
 
 const BLOCK = 512
-/** Where a header has the size of what follows it: octal digits, or for large files a binary number. */
+/** Position of the size field in a tar header. The field holds octal digits, or a binary number for large files. */
 const SIZE = { at: 124, length: 12 }
 
 export interface TarReader {
   push(bytes: Buffer): void
-  /** Whether the member was there. */
+  /** Returns true if the requested member has been seen. */
   found(): boolean
 }
 
+/** Creates a streaming tar parser that passes the content of the member `memberName` to `onContent`. */
 export function createTarReader(wanted: string, onContent: (bytes: Buffer) => void): TarReader {
   let header = Buffer.alloc(0)
-  /** Of the member that is passing: its content, and what fills its last block. */
+  /** Content bytes of the current member that are still to be read. Padding fills the rest of its last block. */
   let content = 0
   let padding = 0
   let isWanted = false
@@ -59,7 +59,7 @@ const textAt = (header: Buffer, at: number, length: number): string => {
 
 function sizeIn(header: Buffer): number {
   const field = header.subarray(SIZE.at, SIZE.at + SIZE.length)
-  // The first bit says that the rest is the number itself.
+  // If the high bit is set, the field holds a binary number.
   if (((field[0] ?? 0) & 0x80) !== 0) return Number(field.readBigUInt64BE(SIZE.length - 8))
   return Number.parseInt(textAt(header, SIZE.at, SIZE.length).trim() || '0', 8)
 }

@@ -1,4 +1,3 @@
-/** At its end pg_basebackup waits until its WAL is archived, and PostgreSQL sets no limit to that wait. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
@@ -8,8 +7,12 @@ import { ARCHIVE_MS } from '../postgres-physical/switch-wal.ts'
 import { asPolling } from '../../process/watchdog.ts'
 
 /**
- * Ends the WAL sender of this name if it waits for an archiver that makes no progress, and resolves to the reason; to nothing once
- * `signal` aborts. Failures are not counted: PostgreSQL tries again after a minute, and a backup of hours is worth that wait.
+ * Terminates the WAL sender named `sender` if it waits for an archiver that makes no progress. At the end of a backup, pg_basebackup waits
+ * until its WAL is archived, and PostgreSQL has no timeout for that wait.
+ *
+ * Archiver failures are not counted: PostgreSQL retries after a minute, and a backup that took hours is worth that wait.
+ *
+ * @returns The error to report, or undefined once `signal` aborts.
  */
 export async function watchArchiver(
   connection: string,
@@ -18,7 +21,7 @@ export async function watchArchiver(
 ): Promise<HoldfastError | undefined> {
   let last: { archived: string; at: number } | undefined
   while (await delay(last ? 1_000 : 5_000, true, { signal }).catch(() => false)) {
-    // A refused connection must not end a backup that still runs: the next look tries again.
+    // A refused connection must not fail a running backup, so ignore the error and poll again.
     const archived = await asPolling(() => archivedWhileWaiting(connection, sender)).catch(() => undefined)
     if (archived === undefined || signal.aborted) continue
     if (archived !== last?.archived) last = { archived, at: performance.now() }
@@ -33,7 +36,7 @@ export async function watchArchiver(
   return undefined
 }
 
-/** How many files the server has archived so far; undefined unless the sender waits for the archiver. */
+/** Returns the number of files that the server has archived, or undefined if the WAL sender is not waiting for the archiver. */
 async function archivedWhileWaiting(connection: string, sender: string): Promise<string | undefined> {
   const { rows } = await withClient(connection, {}, (client) =>
     client.query<{ archived: string }>(

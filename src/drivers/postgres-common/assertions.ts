@@ -1,4 +1,4 @@
-/** Assertions that every restored PostgreSQL can be asked: the user's own, and the engine's check of its files. */
+/** Verification checks for a restored PostgreSQL database: user-defined SQL, pg_amcheck, and the comparison with the recorded content. */
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion } from '../../core/records.ts'
@@ -11,7 +11,10 @@ import { askUserSql } from './user-sql.ts'
 
 const LONGEST_MS = 300_000
 
-/** Each query gives one boolean, in a read-only transaction of its own; anything else is a failed assertion. */
+/**
+ * Runs the user-defined SQL checks, each in its own read-only transaction with a timeout of five minutes. A check passes only if its query
+ * returns the single value `true`. A query error fails the check and is not thrown.
+ */
 export async function userAssertions(connection: string, assertions: readonly UserAssertion[], signal?: AbortSignal): Promise<Assertion[]> {
   const results: Assertion[] = []
   for (const assertion of assertions) {
@@ -35,8 +38,10 @@ async function ask(connection: string, sql: string, signal?: AbortSignal): Promi
 }
 
 /**
- * pg_amcheck over tables and indexes; its extension is there only meanwhile. Whether an index lacks a row is not asked: this
- * server has just built them all.
+ * Checks tables and indexes for corruption with pg_amcheck. If the amcheck extension is not in the database, it is created for the duration
+ * of the check.
+ *
+ * `--heapallindexed` is not used, because the restore has just built all indexes.
  */
 export async function amcheck({
   connection,
@@ -63,7 +68,7 @@ export async function amcheck({
     return run({ program: join(binDir, 'pg_amcheck'), args, env }, { accept: [0, 1, 2], ...(signal ? { signal } : {}) })
   }
   const result = await check().finally(async () => {
-    // A server that damage has brought down is damage found.
+    // If the extension cannot be dropped, corruption has probably crashed the server, so the check fails.
     if (!before.present)
       dropped = await withClient(connection, {}, (client) =>
         client.query(`${NO_EVENT_TRIGGERS}; begin read write; drop extension if exists amcheck; commit`),
@@ -80,7 +85,10 @@ export async function amcheck({
   return { name: 'amcheck', ok, expected, actual: ok ? well : said || 'the server went down during the check' }
 }
 
-/** Indexes whose function finds nothing without the search path of its database, where nothing else was said; else none. */
+/**
+ * Returns the indexes that pg_amcheck could not check because their function needs the database's search path. Returns an empty list if the
+ * report contains any other error.
+ */
 function uncheckedIn(report: string): string[] {
   const found = report.split(/^(?=\S)/m).map((entry) => UNCHECKED.exec(entry)?.[1])
   return found.every((name) => name !== undefined) ? found : []

@@ -1,11 +1,14 @@
-/**
- * Text is sorted by a library of the machine. Under another version of it than an index was made with, the index may be in the
- * wrong order: queries miss rows then, and unique values come twice, without any error.
- */
+/** Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker. */
 import type { Preflight } from '../driver.ts'
 import type { Client } from './connect.ts'
 
-/** Of every database, and of the collations that indexes of this one use. Before PostgreSQL 15 a database does not note its version. */
+/**
+ * Compares the recorded collation versions with the versions installed on the server. After a version change, indexes on text may be in the
+ * wrong order: queries then miss rows and unique indexes accept duplicates, without any error.
+ *
+ * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the current database
+ * use.
+ */
 export async function collationFinding(client: Client): Promise<Preflight['findings'][number]> {
   const noted = await client.query(`select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`)
   const databases = `select format('database %I', datname), 'collation version', datcollversion, pg_database_collation_actual_version(oid)
@@ -27,7 +30,7 @@ export async function collationFinding(client: Client): Promise<Preflight['findi
   }
 }
 
-/** The same of a copy, whose machine may be another one. */
+/** Runs `checkCollations` on a restored instance, which may be on a different machine than the source. Returns a failure as a warning. */
 export async function collationWarnings(client: Client): Promise<string[]> {
   const { ok, detail, next } = await collationFinding(client)
   return ok ? [] : [`${detail}. To mend it, ${next}`]

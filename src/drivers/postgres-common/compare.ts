@@ -1,16 +1,19 @@
-/** What was at the source against what came back: one assertion each, so that a red proof names what is not equal. */
 import type { Assertion, Content } from '../../core/records.ts'
 
 export interface CompareOptions {
-  /** `replayed`: a recovery from the write-ahead log may leave a sequence up to 32 values ahead, and never behind. */
+  /** `replayed` allows a sequence to be up to 32 values ahead, as it can be after WAL replay. It may never be behind. */
   sequences: 'equal' | 'replayed'
   /** `counts` compares row counts only. */
   depth?: 'counts' | 'digests'
 }
 
-/** What a sequence reserves in the write-ahead log at once. */
+/** Number of sequence values that PostgreSQL reserves with one WAL record. */
 const AHEAD = 32n
 
+/**
+ * Compares restored content with the content recorded at backup time. Returns one check per table and sequence, plus checks for unexpected
+ * tables, large objects and, if both sides have a schema hash, definitions.
+ */
 export function compareContent(expected: Content, actual: Content, options: CompareOptions): Assertion[] {
   const depth = options.depth ?? 'digests'
   const table = (content: Content['tables'][string] | undefined) =>
@@ -29,7 +32,6 @@ export function compareContent(expected: Content, actual: Content, options: Comp
   return assertions
 }
 
-/** True where every assertion holds. */
 export function allHold(assertions: readonly Assertion[]): boolean {
   return assertions.every(({ ok }) => ok)
 }

@@ -1,8 +1,9 @@
-/** What every source on PostgreSQL is configured with. */
+/** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
 import { assertionName, everySource, verifyWith } from '../../config/schema/every-source.ts'
 import { binDir, name, osUser, secret } from '../../config/schema/values.ts'
 
+/** Zod fields that each PostgreSQL driver spreads into its source schema. */
 export const postgresSource = {
   ...everySource,
   connection: secret.describe('connection string (libpq) of a role that may read everything'),

@@ -1,4 +1,4 @@
-/** Sessions on a PostgreSQL server, from a libpq connection string; every failure to connect has a code and names the place. */
+/** Opens PostgreSQL sessions from a libpq connection string, and turns connection failures into errors that name the server. */
 import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -9,25 +9,29 @@ import { sessionName, setSessionQuery } from './watch-sessions.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionWords } from './words.ts'
 
+/** A node-postgres client. Open it with `connect` or `withClient`. */
 export type Client = pg.Client
 
-// Injected, because this module depends on the session names that watch-sessions.ts gives out.
+// Injected to avoid an import cycle: this module imports session.ts, whose watchdog queries need a connection.
 setSessionQuery((connection, sql, name) =>
   withClient(connection, { signal: AbortSignal.timeout(15_000) }, async (client) => (await client.query(sql, [name])).rows.length),
 )
 
 export interface ConnectOptions {
-  /** Another database of the same server. */
+  /** Overrides the database of the connection string. */
   database?: string
   applicationName?: string
   timeoutMs?: number
-  /** An abort ends the session, whatever it waits for. */
+  /** Aborting closes the socket, even during a query. */
   signal?: AbortSignal
 }
 
 /**
- * An open session in which nobody but Holdfast decides what a statement means: see session.ts. The caller ends it; a session
- * lost later rejects the query that runs, not the process.
+ * Opens a session with the fixed settings and safe search path of session.ts. The caller must close it with `closeSession`. If the
+ * connection is lost later, the running query rejects and the process does not crash.
+ *
+ * @throws SOURCE_UNREACHABLE if connecting fails. Not retryable for rejected credentials or an unknown database.
+ * @throws SOURCE_UNFIT if the connection goes through a pooler such as PgBouncer.
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
   const words = parseConnection(connection)
@@ -47,9 +51,9 @@ export async function connect(connection: string, options: ConnectOptions = {}):
       if (await beginSession(client, config.connectionTimeoutMillis)) return client
       throw new Error('the server was not given the options of the session')
     } catch (error) {
-      // Not ended: that would wait for the other side, which may be the very thing that hangs.
+      // Destroy the socket. `end()` would wait for the server, which may be unresponsive.
       stop()
-      // `prefer`: a server without TLS answers so, and only then the plain connection is tried.
+      // With `sslmode=prefer`, fall back to an unencrypted connection only if the server reports that it has no TLS.
       if (index + 1 < modes.length && /does not support SSL/.test(messageOf(error))) continue
       throw unreachable(place, error)
     }
@@ -57,7 +61,7 @@ export async function connect(connection: string, options: ConnectOptions = {}):
   throw unreachable(place, new Error('no way to connect'))
 }
 
-/** An answered query is progress. After a stall the socket is closed, which rejects the queries that wait for it. */
+/** Reports each answered query to the watchdog as progress. After a stall the socket is closed, which rejects pending queries. */
 function watchClient(client: Client, place: string): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
@@ -69,7 +73,7 @@ function watchClient(client: Client, place: string): void {
   }) as Client['query']
 }
 
-/** Runs `use` with a session that is ended afterwards in any case. */
+/** Runs `use` with a new session, and closes the session afterwards. Throws the errors of `connect`. */
 export async function withClient<T>(connection: string, options: ConnectOptions, use: (client: Client) => Promise<T>): Promise<T> {
   const client = await connect(connection, options)
   try {
@@ -81,7 +85,7 @@ export async function withClient<T>(connection: string, options: ConnectOptions,
 
 const GOODBYE_MS = 2_000
 
-/** Says goodbye; a server that does not close within two seconds (frozen, or cut off) is left without. Never fails. */
+/** Closes the session gracefully, or destroys the socket if the server does not respond within two seconds. Never throws. */
 export async function closeSession(client: Client): Promise<void> {
   const leave = setTimeout(() => client.connection.stream.destroy(), GOODBYE_MS)
   await client.end().catch(() => {})
@@ -108,7 +112,7 @@ async function clientOptions(
 
 type Encryption = Exclude<pg.ClientConfig['ssl'], undefined>
 
-/** What libpq means by sslmode, in the order to try. Sockets in the file system are never encrypted. */
+/** Translates libpq's `sslmode` into the TLS options to try, in order. Unix sockets are never encrypted. */
 async function encryptions(words: ConnectionWords): Promise<Encryption[]> {
   const mode = words['sslmode'] ?? process.env['PGSSLMODE'] ?? 'prefer'
   const host = words['hostaddr'] ?? words['host'] ?? process.env['PGHOST'] ?? 'localhost'
@@ -129,7 +133,7 @@ async function encryptions(words: ConnectionWords): Promise<Encryption[]> {
   return mode === 'require' ? [any] : [any, false]
 }
 
-/** The password of the first line that fits, as libpq reads its password file. */
+/** Returns the password from the first matching line of a libpq password file. */
 async function fromPassFile(path: string, words: ConnectionWords, database: string | undefined): Promise<string | undefined> {
   const wanted = [
     words['host'] ?? 'localhost',
@@ -149,7 +153,7 @@ function unreachable(place: string, cause: unknown): HoldfastError {
   const noPassword = /client password must be a string/.test(messageOf(cause))
   const code = noPassword ? '28P01' : ((cause as { code?: string }).code ?? '')
   const why = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
-  // Class 28 is a refused identity, 3D000 no such database: nothing that waiting would mend.
+  // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
   const final = code.startsWith('28') || code === '3D000'
   return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${place}: ${why}`, {
     object: place,
@@ -162,12 +166,12 @@ function unreachable(place: string, cause: unknown): HoldfastError {
   })
 }
 
-/** PgBouncer says `unsupported startup parameter: options`; one that is told to ignore them shows by the first statement. */
+/** PgBouncer reports `unsupported startup parameter: options`. If it is configured to ignore the parameter, `beginSession` detects that. */
 const OF_A_POOLER = /\boptions\b/
 
 /**
- * No way around it is harmless: what a session sets behind a pooler may stay set for the application that is given the
- * same connection next, and an application without its search path finds no table.
+ * Poolers are rejected because no workaround is safe. Session settings may leak to the application that gets the same server connection
+ * next, and with Holdfast's search path that application would not find its tables.
  */
 function pooled(place: string, cause: unknown): HoldfastError {
   return new HoldfastError('SOURCE_UNFIT', `${place} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {

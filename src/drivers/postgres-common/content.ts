@@ -1,6 +1,6 @@
 /**
- * What a database holds, as numbers that two copies of it can be compared by: per table a row count and a digest that
- * does not depend on the order of rows, the sequences, the large objects, the definitions. Reads only.
+ * Summarizes a database so that two copies can be compared: a row count and an order-independent digest per table, sequence values, large
+ * objects and a schema hash.
  */
 import type { Content } from '../../core/records.ts'
 import type { Client } from './connect.ts'
@@ -12,25 +12,25 @@ import { listSequences, sequenceValues } from './sequences.ts'
 export { sequencesOf } from './sequences.ts'
 
 export interface ContentOptions {
-  /** Of the whole database by default. */
+  /** Defaults to the whole database. */
   selection?: Selection
-  /** `logical`: unlogged tables too; `physical`, the default: all that survives in the files. */
+  /** `logical` includes unlogged tables. `physical`, the default, skips them because they are empty after recovery. */
   carried?: 'logical' | 'physical'
-  /** Narrows further. */
+  /** Additional filter on the selected tables. */
   tables?: (relation: Relation) => boolean
-  /** `counts` leaves the digests of rows empty. */
+  /** `counts` leaves the row digests empty. */
   depth?: 'counts' | 'digests'
-  /** False leaves the sequences out. */
+  /** If false, sequences are skipped. */
   sequences?: boolean
-  /** Where pg_dump gives the definitions from; without it their hash is empty. */
+  /** Options for `pg_dump --schema-only`. If omitted, the schema hash is empty. */
   schema?: Omit<SchemaOptions, 'selection' | 'signal'>
-  /** Told of each relation that is left out although it was selected. */
+  /** Called for each selected table that is skipped because it is unlogged. */
   onLeftOut?(name: string, why: string): void
   onTable?(done: number, of: number): void
   signal?: AbortSignal
 }
 
-/** What makes equal values print equally, whatever server, role and database say. */
+/** Settings that make equal values print identically, regardless of server, role and database settings. */
 const SETTINGS: Record<string, string> = {
   extra_float_digits: '1',
   DateStyle: 'ISO, YMD',
@@ -46,7 +46,7 @@ const SETTINGS: Record<string, string> = {
   idle_in_transaction_session_timeout: '0',
 }
 
-/** Gives the session the settings that digests need, for as long as its transaction lasts. */
+/** Applies `DIGEST_SETTINGS` for the rest of the current transaction. */
 export async function pinSettings(client: Client): Promise<void> {
   const entries = Object.entries(SETTINGS)
   await client.query(
@@ -55,7 +55,7 @@ export async function pinSettings(client: Client): Promise<void> {
   )
 }
 
-/** The same as statements of a script. */
+/** Returns the settings that digests need as `set local` statements for a psql script. */
 export function settingsSql(): string {
   return Object.entries(SETTINGS)
     .map(([name, value]) => `set local ${name} = ${name === 'search_path' ? value : `'${value}'`}`)
@@ -63,13 +63,14 @@ export function settingsSql(): string {
 }
 
 /**
- * The content as these sessions see it, tables shared out among them. Each session is in a transaction of its own; for
- * one consistent answer they have the same snapshot (see withReaders).
+ * Reads the content summary of a database, distributing the tables over the given sessions. Read-only.
+ *
+ * @param clients - Sessions that are each inside a transaction. For a consistent result they must share a snapshot (see `withReaders`).
  */
 export async function contentOf(clients: Client | readonly Client[], options: ContentOptions = {}): Promise<Content> {
   const readers = Array.isArray(clients) ? (clients as readonly Client[]) : [clients as Client]
   const [first] = readers as readonly [Client, ...Client[]]
-  // Selections see the user's own search path, so before it is pinned.
+  // Resolve the selection first, because unqualified names refer to the user's search path.
   const selectedRelations = await relationsOf(first, options.selection)
   const sequences = options.sequences === false ? [] : await listSequences(first, options.selection)
   for (const reader of readers) await pinSettings(reader)
@@ -84,7 +85,7 @@ export async function contentOf(clients: Client | readonly Client[], options: Co
         })
       : '',
   ])
-  // pg_dump leaves large objects out of a selection.
+  // pg_dump omits large objects when tables or schemas are selected.
   const whole = !options.selection?.tables?.length && !options.selection?.schemas?.length
   return {
     measure: 'sql-2',
@@ -118,7 +119,7 @@ async function tablesOf(readers: readonly Client[], relations: Relation[], optio
 
 type TableContent = Content['tables'][string]
 
-/** Not `::text`: the owner of a table may have made a cast of its rows, whose function would run here. */
+/** Avoids `::text`, because the table owner may have defined a cast for the row type, whose function would run in this session. */
 const DIGEST = `coalesce(sum(hashtextextended(textin(record_out(holdfast_row.*)) collate "C", 0)), 0)::text`
 
 async function tableOf(client: Client, { kind, name }: Relation, depth: ContentOptions['depth'] = 'digests'): Promise<TableContent> {

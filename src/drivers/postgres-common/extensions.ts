@@ -1,4 +1,3 @@
-/** Extensions that a source has and the worker lacks. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
@@ -8,7 +7,10 @@ import { majorOf, programsFor } from './programs.ts'
 
 type Finding = Preflight['findings'][number]
 
-/** Restores and verifications start a server with the worker's own programs: what these lack does not come back there. */
+/**
+ * Checks that the worker has the given extensions, because restores and verifications start a server from the worker's own installation.
+ * Returns undefined if the worker's extensions cannot be listed.
+ */
 export async function extensionFinding(
   binDir: string,
   extensions: readonly string[],
@@ -31,7 +33,10 @@ export async function extensionFinding(
   }
 }
 
-/** The same for all databases of a cluster, since a physical backup has them all. Nothing on a worker that cannot start a server. */
+/**
+ * Runs `checkExtensions` for the extensions of all databases in a cluster, as a physical backup contains them all. Returns an empty list if
+ * the worker has no matching server programs.
+ */
 export async function clusterExtensionFindings(
   client: Client,
   { connection, binDir, version }: { connection: string; binDir: string | undefined; version: string },

@@ -1,15 +1,21 @@
-/** Folders of PostgreSQL's own user, and the one that holds everything of a scratch instance. */
 import { mkdir } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { makeOwnFolder } from '../common/own-folder.ts'
 
-/** The user that PostgreSQL programs run as: it refuses root, and an ordinary worker can only be itself. */
+/**
+ * Returns the OS user to run PostgreSQL programs as. PostgreSQL refuses to run as root, so a root worker uses `osUser` (default
+ * `postgres`). Any other worker cannot switch users and gets undefined.
+ */
 export function postgresUser(osUser: string | undefined): string | undefined {
   return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
 }
 
-/** A folder of our own that PostgreSQL's user has, and can reach. */
+/**
+ * Creates a scratch folder that is marked as Holdfast's and owned by the PostgreSQL OS user.
+ *
+ * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
+ */
 export async function makeScratchFolder(dir: string, osUser?: string): Promise<void> {
   const user = postgresUser(osUser)
   await makeOwnFolder(dir, user)
@@ -23,14 +29,14 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
   }
 }
 
-/** A folder inside a scratch folder, owned by the user. */
+/** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */
 export async function makeFolder(path: string, osUser?: string): Promise<void> {
   await mkdir(path, { recursive: true, mode: 0o700 })
   const user = postgresUser(osUser)
   if (user) await giveTo(user, path)
 }
 
-/** Changes the owner of a path (not of what it holds) when the worker is root. */
+/** Changes the owner of `path`, without recursing or following symbolic links. Requires root. */
 export async function giveTo(user: string, path: string): Promise<void> {
   await run({ program: 'chown', args: ['--no-dereference', user, path] })
 }

@@ -1,6 +1,8 @@
 /**
- * A private PostgreSQL instance: quarantined (a socket in its own folder, no archiving, no replication, no libraries with
- * effects outside), found again after a crash of the worker, and ended without leaving a process or shared memory.
+ * Starts, finds and destroys isolated PostgreSQL instances: private socket only, no archiving, no replication, and no libraries with
+ * external effects.
+ *
+ * An instance can be found again after a worker crash. Stopping it leaves no processes or shared memory.
  */
 import { access, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -21,15 +23,15 @@ export { makeFolder, makeScratchFolder, postgresUser } from './folder.ts'
 
 export interface InstanceOptions {
   dataDir: string
-  /** `socketDirOf` the folder that holds the data directory, by default. */
+  /** Defaults to `scratchSocketDir` of the data directory's parent. */
   socketDir?: string
   binDir: string
   osUser?: string | undefined
-  /** Given on the command line, where they win over every file of the data directory: so never a secret. */
+  /** Passed on the command line, so they override all configuration files. Must not contain secrets. */
   settings?: Readonly<Record<string, string>>
-  /** Beside the data directory by default, as `<dataDir>.log`. */
+  /** Defaults to `<dataDir>.log`. */
   logFile?: string
-  /** How long it may take until connections are accepted, recovery included. */
+  /** Time allowed until the server accepts connections, including recovery. Defaults to two minutes. */
   timeoutMs?: number
   signal?: AbortSignal
 }
@@ -41,7 +43,7 @@ export interface Instance {
   logFile: string
 }
 
-/** What `postmaster.pid` says of an instance whose process really is there. */
+/** The contents of `postmaster.pid` for a running instance. */
 export interface Running {
   pid: number
   port: number
@@ -66,15 +68,20 @@ const QUARANTINE = {
   log_destination: 'stderr',
   external_pid_file: '',
   event_source: 'holdfast',
-  // Memory for parallel queries lies in the data directory, so that a SIGKILL leaves nothing in /dev/shm.
+  // Keeps the memory for parallel queries in the data directory, so that SIGKILL leaves nothing in /dev/shm.
   dynamic_shared_memory_type: 'mmap',
   cluster_name: 'holdfast_scratch',
 } as const
 
-/** The `host` of a connection to the instance in this scratch folder. */
+/** Returns the socket directory of the instance in scratch folder `dir`, for use as a connection's `host`. */
 export const socketDirOf = (dir: string): string => join(shortPath(dir), 'socket')
 
-/** Starts the instance, or finds it running, and resolves when it accepts connections (in recovery: read-only ones). */
+/**
+ * Starts the instance unless it is already running. A new start resolves once the server accepts connections (read-only ones during
+ * recovery).
+ *
+ * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
+ */
 export async function startInstance(options: InstanceOptions): Promise<Instance> {
   const { dataDir, socketDir = socketDirOf(dirname(dataDir)) } = options
   const logFile = options.logFile ?? `${dataDir}.log`
@@ -113,7 +120,10 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
   return { pid: started.pid, port: started.port, socketDir, logFile }
 }
 
-/** WAL replay and checkpoints report nothing, but use CPU and I/O. The server is not a child of the worker, so it is found by its pid file. */
+/**
+ * Counts the server's CPU and I/O usage as progress, because WAL replay and checkpoints report none. The server is not a child of the
+ * worker, so it is found by its pid file.
+ */
 function watchInstance(dataDir: string): void {
   const isBusy = createUsageProbe('server')
   const isWorking = async () => {
@@ -123,12 +133,18 @@ function watchInstance(dataDir: string): void {
   currentWatchdog()?.watch({ isWorking, stop: () => stopPostmaster(dataDir, 5_000) }, dataDir)
 }
 
-/** Stops it: fast, then immediate, then by SIGKILL of all that works in the data directory. Not running is no error. */
+/**
+ * Stops the instance with a fast shutdown, then an immediate one, then by killing every process in the data directory. Does nothing if it
+ * is not running. `graceMs` limits the fast shutdown and defaults to 60 seconds.
+ */
 export async function stopInstance(options: { dataDir: string; graceMs?: number }): Promise<void> {
   await stopPostmaster(options.dataDir, options.graceMs ?? 60_000)
 }
 
-/** Ends everything that works in the scratch folder and removes it, with the shared memory. May be called twice and on halves. */
+/**
+ * Stops all processes in the scratch folder, releases their shared memory and removes the folder. Idempotent, and safe on a partly created
+ * folder.
+ */
 export async function destroyInstance(dir: string): Promise<void> {
   await requireOwnFolder(dir)
   for (const entry of await readdir(dir).catch(ifMissing<string[]>([]))) {
@@ -140,7 +156,10 @@ export async function destroyInstance(dir: string): Promise<void> {
   await removeOwnFolder(dir)
 }
 
-/** The instance of this data directory, if its process lives: a pid file alone proves nothing, the process's folder does. */
+/**
+ * Returns the running postmaster of a data directory, or undefined. A pid file can be stale, so the process must also have its working
+ * directory in `dataDir`.
+ */
 export async function runningInstance(dataDir: string): Promise<Running | undefined> {
   const lines = await pidFile(dataDir)
   const pid = Number(lines?.[0])
@@ -149,7 +168,7 @@ export async function runningInstance(dataDir: string): Promise<Running | undefi
   return alive ? { pid, port: Number(lines[3]), socketDir: lines[4] ?? '', status: (lines[7] ?? '').trim() } : undefined
 }
 
-/** The end of a log, for messages. */
+/** Returns the last lines of a log file, or an empty string if it cannot be read. */
 export async function logTail(logFile: string, lines = 12): Promise<string> {
   const text = await readFile(logFile, 'utf8').catch(() => '')
   return text.trimEnd().split('\n').slice(-lines).join('\n')
@@ -170,14 +189,14 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
       if (stopped) break
     }
   }
-  // After a SIGKILLed postmaster its backends may go on: none of them may outlive this.
+  // Backends can outlive a postmaster that was killed with SIGKILL.
   await stopProcessesIn(dataDir)
   if (memory !== undefined) await removeSharedMemory(memory)
 }
 
 /**
- * What a killed server left in the way of the next: backends that go on, shared memory, and a pid file whose number may
- * be that of a process that nobody collects, which PostgreSQL would take for alive.
+ * Removes the leftovers of a killed server that would block the next start: backends, shared memory, the socket and the pid file. The pid
+ * may belong to a zombie process, which PostgreSQL would consider alive.
  */
 async function clearDead(dataDir: string, socket: string): Promise<void> {
   const lines = await pidFile(dataDir)
@@ -193,7 +212,7 @@ async function pidFile(dataDir: string): Promise<string[] | undefined> {
   return text?.split('\n')
 }
 
-/** Line 7 of the pid file is the key and the id of the System V segment that a killed postmaster leaves. */
+/** Line 7 of the pid file has the key and id of the System V shared memory segment, which a killed postmaster leaves behind. */
 function sharedMemory(lines: string[] | undefined): { key: string; id: string } | undefined {
   const found = /^\s*(\d+)\s+(\d+)/.exec(lines?.[6] ?? '')
   return found ? { key: found[1] as string, id: found[2] as string } : undefined
@@ -203,13 +222,16 @@ async function removeSharedMemory(memory: { key: string; id: string }): Promise<
   const table = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
   for (const line of table.split('\n').slice(1)) {
     const [key, id, , , , , attached] = line.trim().split(/\s+/)
-    // Ids are used again: only the very key, with nobody attached, is the one that was left.
+    // Segment ids are reused, so also require the same key and no attached process.
     if (id === memory.id && Number(key) === (Number(memory.key) | 0) && attached === '0')
       await run({ program: 'ipcrm', args: ['-m', memory.id] }, { accept: [0, 1] })
   }
 }
 
-/** Own configuration files: the source's name folders, certificates and rules that are not for a scratch instance. */
+/**
+ * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
+ * scratch instance. Returns their paths by setting name.
+ */
 async function writeFiles(dataDir: string, osUser: string | undefined): Promise<Record<string, string>> {
   const files = {
     config_file: ['holdfast.conf', '# settings are on the command line\n'],

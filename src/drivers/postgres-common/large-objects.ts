@@ -1,19 +1,18 @@
-/** Large objects as one count and one digest, by SQL. */
 import type { Content } from '../../core/records.ts'
 import type { Client } from './connect.ts'
 
-/** What is read of an object at once. */
+/** Bytes of a large object to read at a time. */
 const PIECE = 1_048_576
-/** Objects of one query. */
 const AT_ONCE = 10_000
 
 const DIGEST = "pg_catalog.hashtextextended(oid::text || ':' || at::text || ':' || pg_catalog.encode(chunk, 'hex') collate \"C\", 0)"
 
 /**
- * Read through the large-object functions, a mebibyte at a time: the pages in the catalogue differ between equal objects
- * (a hole that was dumped comes back as zeros), and only a superuser may read them. Most objects end within their first
- * piece. Only the others are opened, to learn their lengths: each open one
- * makes the next slower to open.
+ * Returns the count and a combined digest of all large objects.
+ *
+ * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
+ * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
+ * object makes opening the next one slower.
  */
 export async function largeObjectsOf(client: Client, depth: 'counts' | 'digests' = 'digests'): Promise<Content['largeObjects']> {
   const {

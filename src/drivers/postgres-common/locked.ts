@@ -1,9 +1,8 @@
-/** A lock that was not given in time, told alike whoever waited for it: a session of ours or pg_dump. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 
-/** SOURCE_LOCKED for such an error, else the error itself. */
+/** Converts a lock timeout in a Holdfast session or in pg_dump to a SOURCE_LOCKED error. Returns any other error unchanged. */
 export function lockedOut(error: unknown, place: string): unknown {
-  // 55P03 is lock_not_available; pg_dump names the statement that it gave up.
+  // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
   const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
   if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
   return new HoldfastError(

@@ -1,7 +1,10 @@
-/** Where a server stands: what a recovery set keeps of the moment of its barrier. */
+/** Records a server's WAL position at the barrier of a recovery set. */
 import { withClient } from './connect.ts'
 
-/** The position of its log; with a restore point of that name there, where the role may make one. */
+/**
+ * Creates a restore point named `label` and returns `{ lsn, restorePoint }`. On a standby, or if the role lacks the privilege, returns only
+ * the current `lsn`.
+ */
 export async function mark(connection: string, label: string): Promise<Record<string, string>> {
   return withClient(connection, {}, async (client) => {
     const may = await client.query<{ may: boolean }>(

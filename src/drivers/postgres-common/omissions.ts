@@ -1,4 +1,3 @@
-/** Finds the PostgreSQL data that a backup does not contain. The queries read only catalogs, and lock no tables. */
 import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
 import { type Client, withClient } from './connect.ts'
@@ -16,7 +15,10 @@ async function tableNames(client: Client, condition: string, values: string[] = 
 
 const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
 
-/** Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a replica, unlogged tables. */
+/**
+ * Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a standby, unlogged tables. Reads only
+ * catalogs and locks no tables.
+ */
 export async function recordUndumpedTables(omissions: Omissions, client: Client, selection: Selection, isReplica: boolean): Promise<void> {
   const values: string[] = []
   const isSelected = `(${selected(selection, values)}) is true`

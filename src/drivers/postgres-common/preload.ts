@@ -1,13 +1,18 @@
-/** Libraries that a private instance needs from its start, as its contents cannot be used or made without them. */
 import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 
-/** They watch what a server does, and do nothing of their own: any other library could reach out of a copy. */
+/** Libraries that only observe the server. Any other library could affect systems outside the restored instance. */
 const HARMLESS = ['pg_stat_statements', 'pgaudit']
-/** In the data directory, for every start of the instance. */
+/** File in the data directory that lists the libraries to preload at every start. */
 const FILE = 'holdfast.preload'
 
-/** Chooses those of the extensions that were recorded with the contents, as far as they are installed here. The caller keeps `more` from acting. */
+/**
+ * Records the `shared_preload_libraries` for an isolated instance, because some extensions cannot be created or used without their library.
+ * Selects the safe libraries that the source had and that are installed on this machine.
+ *
+ * @param versions - The manifest's versions, with keys such as `extension pgaudit`.
+ * @param more - Additional libraries to allow. The caller must prevent their side effects.
+ */
 export async function choosePreload(
   dataDir: string,
   binDir: string,
@@ -21,7 +26,7 @@ export async function choosePreload(
 
 export const preloadOf = (dataDir: string): Promise<string> => readFile(join(dataDir, FILE), 'utf8').catch(() => '')
 
-/** Packages and builds put them in different places: the right one has the library that every server has. */
+/** The library folder differs between packages and builds. It is recognized by `plpgsql.so`, which every server has. */
 async function librariesBeside(binDir: string): Promise<string[]> {
   for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
     const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])

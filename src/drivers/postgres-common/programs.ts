@@ -1,33 +1,37 @@
-/** Finds PostgreSQL's programs by the version of the server or of the data, so that nobody has to name their folder. */
+/** Finds the installed PostgreSQL programs that match a server or data directory version, so that `binDir` is optional. */
 import { glob, readFile, realpath, stat } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { findProgram } from '../../process/find.ts'
 import { run } from '../../process/run.ts'
 
-/** A source or site of the configuration once its programs were found. */
+/** A source or site configuration whose `binDir` has been resolved. */
 export type WithPrograms<C> = C & { binDir: string }
 
 export interface Installation {
   folder: string
-  /** Like `15.18`. */
+  /** For example `15.18`. */
   version: string
-  /** It can start a server. A package of client programs cannot. */
+  /** True if the installation includes the server, and not only client programs. */
   server: boolean
 }
 
 export interface Need {
-  /** As a server says it, `15.18 (Debian …)`, or only `15`. The newest installation is taken where it is not known. */
+  /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
-  /** Newer programs read and write the dumps of older servers. The files of a cluster need their own major version. */
+  /** Also accepts newer major versions. This is safe for dumps, but a data directory needs its own major version. */
   newer?: boolean
-  /** A copy is started, or the files of a cluster are read. */
+  /** Requires the server programs, to start an instance or read a data directory. */
   server?: boolean
 }
 
 const FOLDERS = ['/usr/lib/postgresql/*/bin', '/usr/pgsql-*/bin']
 
-/** Folder of the programs that fit best. Throws VERSION_UNFIT with the command that installs them. */
+/**
+ * Returns the bin directory of the best matching installation.
+ *
+ * @throws VERSION_UNFIT if no installation matches. The hint has the install command.
+ */
 export async function programsFor(need: Need): Promise<string> {
   const all = await installations()
   const found = choose(all, need)
@@ -45,7 +49,7 @@ export async function programsFor(need: Need): Promise<string> {
   )
 }
 
-/** The nearest major version that fits; of several installations of it the newest minor release. */
+/** Selects the closest matching major version, and its newest minor release if several are installed. */
 export function choose(all: readonly Installation[], { version, newer = false, server = false }: Need): Installation | undefined {
   const wanted = version === undefined ? undefined : majorOf(version)
   const fits = (one: Installation) => {
@@ -58,7 +62,7 @@ export function choose(all: readonly Installation[], { version, newer = false, s
     .toSorted((a, b) => nearest * (majorOf(a.version) - majorOf(b.version)) || minorOf(b.version) - minorOf(a.version))[0]
 }
 
-/** Debian and Red Hat keep a folder for each major version; others are found on PATH. */
+/** Lists the installations in the per-version directories of Debian and Red Hat, and on PATH. */
 export async function installations(folders = FOLDERS, path = process.env['PATH'] ?? ''): Promise<Installation[]> {
   const places: string[] = []
   for await (const place of glob(folders)) places.push(place)
@@ -69,7 +73,7 @@ export async function installations(folders = FOLDERS, path = process.env['PATH'
 
 async function lookIn(folder: string): Promise<Installation | undefined> {
   const dump = findProgram({ program: join(folder, 'pg_dump') })
-  // Debian's wrapper on PATH chooses a version by cluster, and may find none.
+  // Skip Debian's pg_wrapper, which selects a version by cluster and may find none.
   if (!dump || (await realpath(dump)).endsWith('/pg_wrapper')) return undefined
   const version = await knownVersion(dump).catch(() => undefined)
   return version === undefined ? undefined : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
@@ -77,7 +81,7 @@ async function lookIn(folder: string): Promise<Installation | undefined> {
 
 const known = new Map<string, string>()
 
-/** Asked once for each file: sites are looked at every second. An update brings a new file. */
+/** Cached per file, because failover sites are probed every second. A package update changes the inode or mtime and so the cache key. */
 async function knownVersion(program: string): Promise<string> {
   const { mtimeMs, ino } = await stat(program)
   const file = `${program} ${ino} ${mtimeMs}`
@@ -86,7 +90,11 @@ async function knownVersion(program: string): Promise<string> {
   return version
 }
 
-/** `15.18`, as the program says. */
+/**
+ * Returns the version that `program --version` prints, for example `15.18`.
+ *
+ * @throws VERSION_UNFIT if the output contains no version.
+ */
 export async function versionOf(program: string, signal?: AbortSignal): Promise<string> {
   const { stdout } = await run({ program, args: ['--version'] }, signal ? { signal } : {})
   const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
@@ -94,10 +102,12 @@ export async function versionOf(program: string, signal?: AbortSignal): Promise<
   throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
 }
 
-/** The version that the files of a cluster have; undefined where there is no cluster. */
+/** Returns the major version in a data directory's `PG_VERSION` file, or undefined if the file cannot be read. */
 export async function versionOfFiles(dataDir: string): Promise<string | undefined> {
   return (await readFile(join(dataDir, 'PG_VERSION'), 'utf8').catch(() => undefined))?.trim()
 }
 
+/** Returns 15 for `15.18`. */
 export const majorOf = (version: string): number => Number.parseInt(version, 10)
+/** Returns 18 for `15.18`, and 0 if the version has no minor part. */
 export const minorOf = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)

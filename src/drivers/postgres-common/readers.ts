@@ -1,11 +1,12 @@
-/** Several sessions that see one and the same state of a database. */
+/** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
 import { type Client, closeSession, connect } from './connect.ts'
 
+/** Open sessions that all see the same snapshot. */
 export interface Readers {
-  /** The first one exported the snapshot. */
+  /** The first session exported the snapshot, unless an existing snapshot was given. */
   clients: readonly [Client, ...Client[]]
   snapshot: string
-  /** Moment and position of the snapshot, from the server. */
+  /** The server's time (ISO 8601, UTC) and WAL position, read right after the snapshot was exported or imported. */
   time: string
   lsn: string
 }
@@ -13,8 +14,9 @@ export interface Readers {
 const BEGIN = 'begin transaction isolation level repeatable read read only'
 
 /**
- * Opens `count` sessions in read-only transactions on one snapshot, runs `use`, and ends them all in any case. With
- * `snapshot` given they join that one instead of exporting their own. An abort cancels what they run.
+ * Opens `count` sessions (default 1) in read-only transactions on one snapshot, runs `use`, and closes the sessions afterwards. If
+ * `snapshot` is given, they import it instead of exporting a new one. `lockWaitMs` defaults to 60 seconds. Aborting cancels running
+ * queries.
  */
 export async function withReaders<T>(
   connection: string,
@@ -30,7 +32,7 @@ export async function withReaders<T>(
 ): Promise<T> {
   const clients: Client[] = []
   const end = () => Promise.all(clients.map(closeSession))
-  // Ending the connection of a session is how its query is stopped: nothing here is worth an orderly end.
+  // Closing the socket stops the query. The transactions are read-only, so no clean shutdown is needed.
   const onAbort = () => {
     for (const client of clients) client.connection.stream.destroy()
   }
@@ -43,7 +45,7 @@ export async function withReaders<T>(
         ...(options.applicationName ? { applicationName: options.applicationName } : {}),
       })
       clients.push(client)
-      // SHOW is no query in the sense of snapshots, which can be joined only before the first one.
+      // A snapshot can be imported only before the first query, and SHOW does not count as a query.
       const { rows } = await client.query<{ server_version_num: string }>('show server_version_num')
       const settings = settingsOf(Number(rows[0]?.server_version_num), options.lockWaitMs ?? 60_000)
       await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
@@ -66,13 +68,13 @@ export async function withReaders<T>(
   }
 }
 
-/** For as long as it takes, whatever server, role and database say. */
+/** Disables the timeouts that the server, role or database may set, and sets the lock timeout. */
 function settingsOf(version: number, lockWaitMs: number): string[] {
   return [
     'statement_timeout = 0',
     'idle_in_transaction_session_timeout = 0',
     `lock_timeout = ${lockWaitMs}`,
-    // A query whose client has gone ends by itself.
+    // Makes the server cancel a query when its client has disconnected.
     ...(version >= 140_000 ? ['client_connection_check_interval = 2000'] : []),
     ...(version >= 170_000 ? ['transaction_timeout = 0'] : []),
   ]

@@ -1,7 +1,8 @@
-/** Which relations of a database hold rows of its users, and which of them a selection means. */
+/** Determines which tables a selection includes, and which table data a backup omits. */
 import type { Client } from './connect.ts'
 import { USERS_PATH } from './session.ts'
 
+/** A user table or materialized view. `bytes` is its size without indexes. */
 export interface Relation {
   oid: number
   /** `schema.table`, quoted where SQL needs it. */
@@ -10,27 +11,27 @@ export interface Relation {
   table: string
   kind: 'table' | 'materialized view'
   unlogged: boolean
-  /** False for a materialized view that was never filled. */
+  /** False for a materialized view that has not been populated. */
   populated: boolean
-  /** Made by CREATE EXTENSION, which a logical dump repeats instead of carrying the rows. */
+  /** True if an extension created the table. A logical dump runs CREATE EXTENSION again instead of storing such rows. */
   ofExtension: boolean
   bytes: number
 }
 
-/** pg_dump's own patterns: `-n`, `-t` and `-T`. */
+/** Patterns for pg_dump's `-n`, `-t` and `-T` options. */
 export interface Selection {
   schemas?: readonly string[] | undefined
   tables?: readonly string[] | undefined
   excludeTables?: readonly string[] | undefined
 }
 
-/** Asking for the size of a table that somebody has locked would wait for the lock: then what was counted last serves. */
+/** `pg_table_size` would block on an exclusively locked table, so the size of such a table is estimated from its statistics. */
 const SIZE = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
   then c.relpages::float8 * pg_catalog.current_setting('block_size')::int else pg_catalog.pg_table_size(c.oid)::float8 end`
 
 /**
- * Tables and materialized views, the largest first. Partitions stand for their parents, which hold no rows; foreign and
- * temporary tables and the system's own are left out.
+ * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.
+ * Foreign, temporary and system tables are excluded.
  */
 export async function relationsOf(client: Client, selection: Selection = {}): Promise<Relation[]> {
   const values: string[] = []
@@ -49,7 +50,7 @@ export async function relationsOf(client: Client, selection: Selection = {}): Pr
   return rows
 }
 
-/** The arguments that give pg_dump the same selection. */
+/** Returns the pg_dump arguments for a selection. */
 export function selectionArguments({ schemas = [], tables = [], excludeTables = [] }: Selection): string[] {
   return [
     ...schemas.map((name) => `--schema=${name}`),
@@ -59,7 +60,12 @@ export function selectionArguments({ schemas = [], tables = [], excludeTables = 
   ]
 }
 
-/** As pg_dump decides: named tables win over named schemas, exclusion over both. */
+/**
+ * Returns an SQL condition on `pg_class c` and `pg_namespace n` that matches the selection. As in pg_dump, `tables` overrides `schemas`,
+ * and `excludeTables` overrides both.
+ *
+ * @param values - Query parameters. The patterns are appended to this array.
+ */
 export function selected({ schemas = [], tables = [], excludeTables = [] }: Selection, values: string[]): string {
   const any = (patterns: readonly string[], one: (pattern: string) => string) => `(${patterns.map(one).join(' or ')})`
   const table = (pattern: string) => tablePattern(pattern, values)
@@ -68,7 +74,10 @@ export function selected({ schemas = [], tables = [], excludeTables = [] }: Sele
   return excludeTables.length > 0 ? `${wanted} and not ${any(excludeTables, table)}` : wanted
 }
 
-/** As pg_dump finds a table that is named without its schema: by the user's search path, which the session itself does not have. */
+/**
+ * pg_dump resolves an unqualified table name with the user's search path. This condition does the same, because Holdfast's sessions do not
+ * use that path.
+ */
 const FOUND_FIRST = `c.oid = (select v.oid from ${USERS_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
   join pg_catalog.pg_class v on v.relnamespace = vn.oid and v.relname = c.relname order by path.at limit 1)`
 
@@ -84,7 +93,10 @@ function matches(column: string, expression: string, values: string[]): string {
   return `${column} operator(pg_catalog.~) $${values.length} collate pg_catalog.default`
 }
 
-/** psql's patterns as regular expressions: lower case outside quotes, `*` and `?`, dots between the parts. */
+/**
+ * Converts a psql pattern to one regular expression per dot-separated part. Outside double quotes, letters are lower-cased and `*` and `?`
+ * are wildcards.
+ */
 function patternParts(pattern: string): string[] {
   const parts = ['']
   let quoted = false

@@ -1,26 +1,27 @@
 /**
- * The rows of a table as one number, from the text that COPY writes for them. It is a sum over the rows, so their order does
- * not matter: an update and its undoing leave it as it was, and so does a load that puts small rows into gaps.
+ * Computes an order-independent digest of a table's rows from their COPY text.
  *
- * Each row is read as little-endian words of 32 bits without its newline, the last one filled up with zeros, which COPY never
- * writes. Two mixtures of the words make 64 bits, and both are summed up modulo 2^32. Against damage, not against forgery.
+ * The digest is a sum over the rows, so it is unaffected by updates or loads that move rows within the table. Each row, without its
+ * newline, is read as 32-bit little-endian words. The last word is padded with zero bytes, which COPY never writes. Two hash functions give
+ * 64 bits per row, and each half is summed modulo 2^32. The digest detects corruption, but not deliberate tampering.
  */
 const NEWLINE = 10
-/** `\.`, the line after the last row. pg_dump writes it, some versions with empty lines after it. */
+/** The end-of-data marker `\.`. pg_dump writes it after the last row, and some versions add empty lines after it. */
 const END = 0x2e5c
 
+/** Streaming row count and digest of COPY text. Input after the end-of-data marker is ignored. */
 export class RowDigest {
   rows = 0
   #sumOne = 0
   #sumTwo = 0
-  // The row that is not at its end yet, with the bytes of its unfinished word.
+  // Hash state of the current row, and the bytes of its incomplete word.
   #one = 1
   #two = 2
   #word = 0
   #filled = 0
   #ended = false
 
-  /** Text of the rows from here to there; cuts may be anywhere. The view is of the same bytes. */
+  /** Adds the bytes of `view` from `from` up to but excluding `to`. Chunks may split rows at any byte. */
   update(view: DataView, from: number, to: number): void {
     for (let at = from; at < to && !this.#ended; ) {
       if (this.#filled === 0) at = this.#takeWords(view, at, to)
@@ -28,21 +29,21 @@ export class RowDigest {
     }
   }
 
-  /** As if the rows of both were in one table. */
+  /** Adds the rows of `other`, as if both sets of rows were in one table. */
   add(other: RowDigest): void {
     this.rows += other.rows
     this.#sumOne = (this.#sumOne + other.#sumOne) | 0
     this.#sumTwo = (this.#sumTwo + other.#sumTwo) | 0
   }
 
-  /** Sixteen hex digits. */
+  /** Returns the digest as 16 hex digits. */
   digest(): string {
     return [this.#sumOne, this.#sumTwo].map((sum) => (sum >>> 0).toString(16).padStart(8, '0')).join('')
   }
 
   /**
-   * Every byte of a database passes here: so in local variables, known by `| 0` to be integers of 32 bits. Gives where it
-   * stopped, which is where less than a word is left, or what may be the end of the rows.
+   * Fast path that reads whole words. Every byte of a database passes through here, so it uses local variables that `| 0` marks as 32-bit
+   * integers. Returns the offset where it stopped: at an incomplete word, or at a possible end-of-data marker.
    */
   #takeWords(view: DataView, from: number, to: number): number {
     let one = this.#one | 0
@@ -51,12 +52,12 @@ export class RowDigest {
     let sumTwo = this.#sumTwo | 0
     let rows = 0
     let at = from | 0
-    // The last word of a row may go beyond `to`, as far as there are bytes.
+    // The word that contains a row's newline may extend past `to`, but not past the end of the view.
     const last = view.byteLength - 4
     while (at < to && at <= last) {
       const word = view.getInt32(at, true)
       const found = word ^ 0x0a0a0a0a
-      // The highest bit of each byte that is a newline; of the first one for certain.
+      // Sets the high bit of each newline byte. Only the lowest set bit is reliable.
       const newlines = (found - 0x01010101) & ~found & 0x80808080
       if (newlines === 0) {
         if (at + 4 > to) break
@@ -88,7 +89,7 @@ export class RowDigest {
     return at
   }
 
-  /** The same byte by byte. */
+  /** Slow path that reads a single byte. */
   #take(byte: number): void {
     if (byte !== NEWLINE) {
       this.#word |= byte << (8 * this.#filled)
@@ -123,7 +124,7 @@ function mixTwo(state: number, word: number): number {
   return (mix << 13) | (mix >>> 19)
 }
 
-/** Every bit of it depends on every bit of the state. */
+/** Final mixing step, after which every output bit depends on every bit of the state. */
 function finished(state: number): number {
   let mix = state ^ (state >>> 16)
   mix = Math.imul(mix, 0x85ebca6b)

@@ -1,4 +1,4 @@
-/** The DDL of a database as one digest that is the same after a dump and a restore. */
+/** Computes a hash of a database's DDL that is stable across a dump and restore. */
 import { createHash } from 'node:crypto'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -10,7 +10,7 @@ import { type Selection, selectionArguments } from './relations.ts'
 export interface SchemaOptions {
   connection: string
   binDir: string
-  /** An exported snapshot, so that the definitions are those of the rows. */
+  /** An exported snapshot, so that the definitions are consistent with the rows. */
   snapshot?: string | undefined
   selection?: Selection
   lockWaitMs?: number
@@ -19,7 +19,7 @@ export interface SchemaOptions {
 
 const MOST_BYTES = 256 * 1024 * 1024
 
-/** SHA-256 of `pg_dump --schema-only`, normalised. */
+/** Returns the SHA-256 of the normalised output of `pg_dump --schema-only`. */
 export async function schemaHash(options: SchemaOptions): Promise<string> {
   const { stdout, truncated } = await run(
     {
@@ -43,8 +43,8 @@ export async function schemaHash(options: SchemaOptions): Promise<string> {
 }
 
 /**
- * Without what differs between two dumps of equal databases: comments, session settings, the random words of \restrict,
- * the order of equals. PostgreSQL itself prints a cast of an array in another way once it was restored: see ARRAY below.
+ * Removes the differences between dumps of equal databases: comments, session settings, the random `\restrict` key, the order of objects,
+ * and the form of array casts.
  */
 export function normaliseSchema(ddl: string): string {
   const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)
@@ -61,7 +61,10 @@ function isDefinition(line: string): boolean {
 
 const CAST = /::("[^"]+"|[a-z_]\w*)(\."[^"]+"|\.\w+)?( varying| precision)?(\(\d+(,\d+)?\))?( with(out)? time zone)?(\[\])*/g
 
-/** `(ARRAY['a'::varchar])::text[]` comes back as `ARRAY[('a'::varchar)::text]`: casts and brackets of such lines are left out. */
+/**
+ * Removes casts and parentheses from a DDL line that contains `ARRAY[`. After a restore, PostgreSQL prints `(ARRAY['a'::varchar])::text[]`
+ * as `ARRAY[('a'::varchar)::text]`.
+ */
 export function sameArrays(line: string): string {
   return line.includes('ARRAY[') ? line.replace(CAST, '').replace(/[()]/g, '') : line
 }

@@ -1,4 +1,3 @@
-/** Sequences and where they stand. They live outside of snapshots: what is read here is the state of now. */
 import type { Content } from '../../core/records.ts'
 import type { Client } from './connect.ts'
 import { selected, type Selection } from './relations.ts'
@@ -8,7 +7,7 @@ export interface Sequence {
   increment: string
 }
 
-/** The sequences of the selection: one that a column owns goes with its table, as in pg_dump. */
+/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
 export async function listSequences(client: Client, selection: Selection = {}): Promise<Sequence[]> {
   const values: string[] = []
   const { rows } = await client.query<Sequence>(
@@ -29,14 +28,17 @@ export async function listSequences(client: Client, selection: Selection = {}): 
   return rows
 }
 
-/** The same with where they stand now. */
+/**
+ * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
+ * current values even inside a snapshot.
+ */
 export async function sequencesOf(client: Client, selection: Selection = {}): Promise<Content['sequences']> {
   return sequenceValues(client, await listSequences(client, selection))
 }
 
 const AT_ONCE = 200
 
-/** Per sequence the value that the next nextval gives. */
+/** Returns for each sequence the value that the next `nextval` call would return. */
 export async function sequenceValues(client: Client, sequences: readonly Sequence[]): Promise<Content['sequences']> {
   const found: Content['sequences'] = {}
   for (let at = 0; at < sequences.length; at += AT_ONCE) {
@@ -57,7 +59,9 @@ export async function sequenceValues(client: Client, sequences: readonly Sequenc
   return found
 }
 
-/** The first reading, with the second beside it where a sequence moved in between. */
+/**
+ * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
+ */
 export function movedBetween(before: Content['sequences'], after: Content['sequences']): Content['sequences'] {
   return Object.fromEntries(
     Object.entries(before).map(([name, sequence]) => {

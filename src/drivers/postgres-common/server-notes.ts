@@ -1,14 +1,19 @@
 /**
- * Since their update of November 2026 servers note `pg_attver` among the options of new columns. Their own pg_dump leaves it
- * out; an older one writes it as a setting, which every server refuses that does not know it.
+ * Removes the internal column option `pg_attver` from dumped SQL.
+ *
+ * Since the November 2026 minor releases, servers record it on new columns. An updated pg_dump omits it, but an older one dumps it as an
+ * option, which servers that do not know it reject.
  */
 const BEGINNING = Buffer.from('pg_attver=')
 const SET = /^ALTER (?:FOREIGN )?TABLE ONLY .* ALTER COLUMN .* SET \((.*)\);$/gm
 
-/** Puts blanks in its place: the length, which an archive has before each text, stays as it is. */
+/**
+ * Removes `pg_attver` from the statements in `sql`, in place. Pads with spaces, because a pg_dump archive stores the length of each
+ * statement.
+ */
 export function blankServerNotes(sql: Buffer): void {
   if (!sql.includes(BEGINNING)) return
-  // Each byte as one letter, whatever the encoding is.
+  // latin1 maps each byte to one character, so this works for any encoding.
   const cleaned = sql.toString('latin1').replace(SET, (statement: string, options: string) => {
     const kept = options.split(', ').filter((option) => !option.startsWith('pg_attver='))
     const left = kept.length === 0 ? '' : `${statement.slice(0, -(options.length + 2))}${kept.join(', ')});`

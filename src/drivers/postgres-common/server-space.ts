@@ -1,18 +1,20 @@
-/** Free space where a server keeps its data, asked of the server itself: it may be on another machine. */
+/** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Client } from './connect.ts'
 import { NO_EVENT_TRIGGERS } from './session.ts'
 
 interface Place {
-  /** Of a tablespace, as the server sees it from its data directory. */
+  /** Path of the tablespace, relative to the data directory. */
   folder: string
   name: string
   bytes: number
 }
 
 /**
- * Room for a second copy beside the first, with a tenth more, and for the write-ahead log of loading it; else SPACE_SHORT. What
- * has a tablespace of its own gets it again.
+ * Checks that the server has space for a second copy of the database plus 10 %, and for `max_wal_size` of WAL. Relations in other
+ * tablespaces count against the disks of those tablespaces.
+ *
+ * @throws SPACE_SHORT if a disk is too small, or if the role lacks `pg_execute_server_program`.
  */
 export async function requireServerSpace(client: Client, databaseBytes: number): Promise<void> {
   const {
@@ -40,12 +42,15 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
   }
 }
 
-/** Free bytes in the tablespace of the session's database. Needs a superuser, and resets `session_replication_role`. */
+/** Returns the path and free bytes of the current database's tablespace. Needs a superuser, and resets `session_replication_role`. */
 export async function databaseSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
   return (await byDisk(client, (await placesOf(client, 0)).slice(0, 1)))[0]?.[0]
 }
 
-/** The tablespace of the database first. What its tables have in others is known by the last statistics: to measure them takes locks. */
+/**
+ * Returns the bytes needed per tablespace, with the database's default tablespace first. Sizes in other tablespaces come from statistics,
+ * because measuring them would take locks.
+ */
 async function placesOf(client: Client, databaseBytes: number): Promise<Place[]> {
   const { rows } = await client.query<Place>(
     `with elsewhere as (
@@ -63,7 +68,7 @@ async function placesOf(client: Client, databaseBytes: number): Promise<Place[]>
   return rows
 }
 
-/** The places of each disk. The server runs its programs in its data directory. */
+/** Adds the free bytes to each requirement and groups them by mount point. `COPY FROM PROGRAM` runs in the data directory. */
 async function byDisk(client: Client, places: readonly Place[]): Promise<(Place & { free: number })[][]> {
   await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
   try {

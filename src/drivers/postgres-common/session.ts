@@ -1,8 +1,9 @@
 /**
- * What every session of Holdfast begins with. The owner of a database may set a search path for everybody who connects to
- * it, and put functions and operators named like PostgreSQL's own there: a superuser's session would run them. They may
- * also set timeouts that end a backup, a library that does not exist, which keeps everybody out, and ways of writing dates
- * and quotes that Holdfast does not expect.
+ * Settings, search path and name of every Holdfast session, and the watchdog's monitoring of those sessions.
+ *
+ * A database owner can set a search path with functions and operators that shadow the built-in ones, which a superuser's session would then
+ * run. The owner can also set timeouts that abort a backup, a missing library that blocks all connections, or unexpected date and quoting
+ * styles. These settings override all of that.
  */
 import type { Client } from 'pg'
 import { currentWatchdog } from '../../process/watchdog.ts'
@@ -10,16 +11,16 @@ import { type ConnectionWords, parseConnection, pgEnvironment } from './words.ts
 import { sessionName } from './watch-sessions.ts'
 
 /**
- * Settings of the startup packet win over those of databases and roles. Not among them is `default_transaction_read_only`: a
- * canary has to fail where applications cannot write.
+ * Settings in the startup packet override database and role settings. `default_transaction_read_only` is deliberately absent, because a
+ * canary write must fail if applications cannot write.
  */
 const AT_START: Readonly<Record<string, string>> = {
   statement_timeout: '0',
   idle_in_transaction_session_timeout: '0',
-  // Others queue behind whoever waits for a lock.
+  // A session that waits for a lock blocks the sessions queued behind it.
   lock_timeout: '60s',
   row_security: 'off',
-  // Off, a NULL in an array is loaded as the word.
+  // If off, NULL in an array would be loaded as the string "NULL".
   array_nulls: 'on',
   standard_conforming_strings: 'on',
   quote_all_identifiers: 'off',
@@ -28,7 +29,7 @@ const AT_START: Readonly<Record<string, string>> = {
   local_preload_libraries: '',
 }
 
-/** Makes the server drop a session, and its locks, if the worker is cut off and cannot end the session after a stall. */
+/** Makes the server drop a session and its locks if the worker loses its connection and cannot end the session after a stall. */
 function deadClientSettings(): Record<string, string> {
   const watchdog = currentWatchdog()
   if (!watchdog) return {}
@@ -37,24 +38,27 @@ function deadClientSettings(): Record<string, string> {
   return { tcp_keepalives_idle: '60', tcp_keepalives_interval: '30', tcp_user_timeout: String(timeoutMs) }
 }
 
-/** Of newer versions: unknown to an older server, which refuses a startup packet that names them. */
+/** Timeouts that exist only in newer versions. An older server rejects a startup packet that names them. */
 const WHERE_KNOWN = ['idle_session_timeout', 'transaction_timeout']
 
-/** Tells the session whether the server was given the settings at all: a connection pooler may drop them. */
+/** Marker setting that shows whether the startup options reached the server. A connection pooler may drop them. */
 const ARRIVED = 'holdfast.session'
 
-/** pg_temp comes last: where it is not named, temporary tables are found before those of the system. */
+/** `pg_temp` must be listed last. If it is not listed, temporary tables take precedence over system catalogs. */
 const SEARCH_PATH = 'pg_catalog,pg_temp'
 
-/** As a table `path (schema, at)`: the search path that the database and the role set. By it names are found that a user wrote. */
+/**
+ * SQL `from` item `path (schema, at)` that lists the search path of the database and role, in order. Use it to resolve names that a user
+ * wrote.
+ */
 export const USERS_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
-/** Only these go back to the role that logged in: the rights of others may come from `alter role … set role`. */
+/** Only superusers are reset to their login role. Other roles may get their privileges from `alter role … set role`. */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
 
 /**
- * The path is set here and not at the start, as PostgreSQL's own programs do: `reset search_path` gives the user's back.
- * Every name is qualified, operators too, because this statement still runs with that one.
+ * Sets the search path after connecting, as PostgreSQL's own programs do, so that `reset search_path` restores the user's path. All names
+ * and operators are qualified, because this statement still runs with the user's path.
  */
 const BEGIN = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
@@ -62,30 +66,33 @@ const BEGIN = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.curre
   ${WHERE_KNOWN.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
   where pg_catalog.current_setting('${ARRIVED}', true) operator(pg_catalog.=) 'own'`
 
-/** For a superuser's own statements: an event trigger may refuse them, or write down what is no change of anybody's. */
+/** Statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
-/** `options` of a connection, with these settings after the user's own. */
+/** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
 export function withSettings({ options }: ConnectionWords, settings: Readonly<Record<string, string>>): string {
   return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
 }
 
-/** `options` with which `beginSession` finds the session that it expects. */
+/** Returns the startup `options` that `beginSession` expects. */
 export const startOptions = (words: ConnectionWords): string =>
   withSettings(words, { ...AT_START, ...deadClientSettings(), [ARRIVED]: 'own' })
 
-/** The first statement of each session. False, and nothing is set, where a pooler dropped the options. */
+/** Runs the first statement of a session. Returns false without changing any setting if a pooler dropped the startup options. */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
   const first = { text: BEGIN, query_timeout: timeoutMs }
   return (await client.query(first)).rowCount === 1
 }
 
-/** A statement that needs the search path of the user, and that PostgreSQL itself runs with the rights of the owner. */
+/**
+ * Wraps a statement so that it runs with the user's search path. Safe only for statements that run with the privileges of the object's
+ * owner.
+ */
 export const withUsersPath = (statement: string): string => `reset search_path; ${statement}; set search_path = ${SEARCH_PATH}`
 
 /**
- * While `use` runs, the session reads tables only: the functions of a view run with the rights of whoever reads it. Servers
- * from before August 2024 (15.8, 16.4) do not know the setting, and read the view.
+ * Forbids reading views and foreign tables while `use` runs, because the functions in a view run with the reader's privileges. Has no
+ * effect on servers older than the August 2024 releases (15.8, 16.4), which lack the setting.
  */
 export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): Promise<T> {
   const restrict = (kinds: string) =>
@@ -97,21 +104,25 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
 }
 
 /**
- * The environment of a program that empties the search path by itself, as pg_dump and its like do: they look with the user's
- * for the tables that a selection names.
+ * Returns the environment for programs such as pg_dump that clear the search path themselves. The user's path is kept, because they resolve
+ * table patterns with it.
+ *
+ * @param more - Additional server settings.
  */
 export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> {
   const options = withSettings(parseConnection(connection), { ...AT_START, ...deadClientSettings(), ...more })
   return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
-/** That of psql. */
+/** Returns `programEnvironment` with the safe search path added, for psql. */
 export const psqlEnvironment = (connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> =>
   programEnvironment(connection, { search_path: SEARCH_PATH, ...more })
 
 /**
- * The same for work that takes long; the session tells what the server knows and the role may. What `writes` for Holdfast itself is
- * stopped neither by settings nor, for a superuser, by event triggers.
+ * Returns `psqlEnvironment` for long-running work, with all session timeouts that the server supports disabled.
+ *
+ * @param client - Used to read the server's settings and the role's privileges.
+ * @param options - `writes` overrides a read-only default and, for a superuser, disables triggers and event triggers.
  */
 export async function patientEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Record<string, string>> {
   const { rows } = await client.query<{ known: string[]; superuser: boolean }>(

@@ -1,9 +1,11 @@
-/** A name of SQL, always quoted. */
+/** Helpers for SQL identifiers. `quoteIdentifier` returns `name` in double quotes, with embedded quotes escaped. */
 export function identifier(name: string): string {
   return `"${name.replaceAll('"', '""')}"`
 }
 
-/** PostgreSQL cuts longer names off, silently: the end tells them apart, so the beginning is cut. */
+/**
+ * Appends `suffix` to `name`, shortening `name` so that the result fits in 63 bytes. PostgreSQL would silently truncate the suffix instead.
+ */
 export function within63(name: string, end: string): string {
   let beginning = name
   while (Buffer.byteLength(beginning + end) > 63) beginning = beginning.slice(0, -1)

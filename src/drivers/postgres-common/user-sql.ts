@@ -1,19 +1,20 @@
-/**
- * Questions of the configuration: assertions and checks. They name tables as applications do, so they are asked with the
- * search path of the database, and there its owner may have put functions and operators named like PostgreSQL's own.
- * A superuser therefore asks with that path only where nobody did so, and with fewer rights where somebody did.
- */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Client, type ConnectOptions, withClient } from './connect.ts'
 import { USERS_PATH } from './session.ts'
 
 export interface Question extends ConnectOptions {
   sql: string
-  /** For the answer. */
+  /** Timeout for connecting, and for the statement. */
   timeoutMs: number
 }
 
-/** The rows as arrays; read only. Throws what the server says. */
+/**
+ * Runs a query from the configuration in a read-only transaction and returns its rows as arrays. Server errors are thrown.
+ *
+ * Such queries name tables as applications do, so they need the database's search path. The database owner may have put functions or
+ * operators on that path that shadow the built-in ones. If so, a superuser runs the query with reduced privileges or, on a standby, without
+ * that path.
+ */
 export async function askUserSql(connection: string, { sql, ...options }: Question): Promise<unknown[][]> {
   return withClient(connection, options, async (client) => {
     await client.query(`set statement_timeout = ${options.timeoutMs}`)
@@ -28,7 +29,7 @@ export async function askUserSql(connection: string, { sql, ...options }: Questi
   })
 }
 
-/** What would run instead of PostgreSQL's own, and belongs to somebody who is no superuser. */
+/** A function or operator on the search path that could run in place of a built-in one, and whose owner is not a superuser. */
 interface Captor {
   name: string
   owner: string
@@ -49,7 +50,7 @@ const SITUATION = `select current_setting('is_superuser') = 'on' as superuser, p
   ) found on found.namespace = n.oid join pg_roles r on r.oid = found.owner
   where n.nspname <> 'pg_catalog' and not r.rolsuper) as captors`
 
-/** On a replica nothing can be made that would have fewer rights. */
+/** Fallback for a standby, where the temporary function of `runAsRole` cannot be created. */
 async function withoutPath(client: Client, sql: string, { name, owner }: Captor): Promise<unknown[][]> {
   await client.query('begin read only')
   const asked = client.query<unknown[]>({ text: sql, rowMode: 'array' })
@@ -61,8 +62,8 @@ async function withoutPath(client: Client, sql: string, { name, owner }: Captor)
 }
 
 /**
- * As the role whose functions they are, or as one that may read everything and nothing else. A function that is defined so
- * cannot go back to the rights of the session, as it could after `set role`; it is never committed.
+ * Runs the query in a temporary SECURITY DEFINER function owned by `role`. Code inside such a function cannot regain the session's
+ * privileges, as it could after `set role`. The transaction is never committed.
  */
 async function as(role: string, client: Client, sql: string): Promise<unknown[][]> {
   const body = `select pg_catalog.row_to_json(answer) from (${sql.replace(/;\s*$/, '')}\n) answer`

@@ -1,4 +1,3 @@
-/** Lets the progress watchdog find the sessions of an attempt on the server: to see that they work, and to end them after a stall. */
 import { messageOf } from '../../core/errors.ts'
 import { currentWatchdog, progressWatchdog, watchRequest } from '../../process/watchdog.ts'
 import { describeConnection, formatConnection, parseConnection, withDatabase } from './words.ts'
@@ -15,8 +14,8 @@ export function setSessionQuery(query: SessionQuery): void {
 const SESSIONS = `from pg_stat_activity where starts_with(application_name || ' ', $1 || ' ')`
 
 /**
- * A statement that runs, and waits neither for its client nor for another session. The COPY of pg_dump is left out, because its
- * output is better evidence. So are statements that have just begun, which may be polls.
+ * Finds sessions whose statement is running and is not waiting for its client or another session. Excludes pg_dump's COPY, whose output is
+ * a better sign of progress, and statements younger than 100 ms, which may be polls.
  *
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#WAIT-EVENT-TABLE
  */
@@ -24,19 +23,22 @@ const WORKING = `select ${SESSIONS} and state = 'active'
   and coalesce(wait_event_type, '') not in ('Client', 'Lock', 'Activity') and wait_event is distinct from 'SyncRep'
   and query !~ '^COPY .* TO stdout;$' and coalesce(query_start, backend_start) < clock_timestamp() - interval '100 ms'`
 
-/** Names that a capture gives to the sessions of one attempt: `holdfast <run name> <attempt>`. */
+/** Matches the names that a backup assigns to the sessions of one attempt: `holdfast <run name> <attempt>`. */
 const UNIQUE_NAME = /^holdfast \S+-[0-9a-f]{8} \d+/
-/** PostgreSQL keeps 63 bytes of a name, and the id of the watchdog needs 9 of them. */
+/** PostgreSQL truncates names to 63 bytes, and the watchdog id needs 9 of them. */
 const NAME_LENGTH = 54
 
-/** Returns the application_name for a new session. Under a watchdog the name is unique to the attempt, and its sessions are watched. */
+/**
+ * Returns the `application_name` for a new session. Under a watchdog the name is unique to the attempt, so that the watchdog can detect the
+ * session's activity and terminate it after a stall.
+ */
 export function sessionName(connection: string, options: { applicationName?: string; database?: string } = {}): string {
   const wanted = options.applicationName ?? parseConnection(connection)['application_name'] ?? 'holdfast'
   const watchdog = currentWatchdog()
   if (!watchdog) return wanted
   const name = UNIQUE_NAME.test(wanted) ? wanted : `${wanted.replace(/[^ -~]/g, '?').slice(0, NAME_LENGTH)} ${watchdog.id}`
   if (!progressWatchdog()) return name
-  // The probe must not find itself by the name in the connection.
+  // Override `application_name`, so that the probe does not match its own session.
   const server = formatConnection({
     ...parseConnection(options.database === undefined ? connection : withDatabase(connection, options.database)),
     application_name: 'holdfast watchdog',
@@ -46,7 +48,9 @@ export function sessionName(connection: string, options: { applicationName?: str
   return name
 }
 
-/** While the request runs, a working session of this name is progress. For programs that choose the name themselves. */
+/**
+ * Counts activity of the sessions called `name` as progress until `request` settles. For programs that set their own `application_name`.
+ */
 export function watchSessions<T>(connection: string, name: string, request: Promise<T>): Promise<T> {
   return watchRequest({ isWorking: () => isWorking(connection, name) }, request)
 }
@@ -55,7 +59,7 @@ const isWorking = async (connection: string, name: string): Promise<boolean> => 
 
 async function terminateSessions(connection: string, name: string): Promise<void> {
   await countRows(connection, `select pg_terminate_backend(pid) ${SESSIONS}`, name).catch((error: unknown) => {
-    // A scratch instance, or a staged database, may already be gone with all its sessions.
+    // A scratch instance or staging database may already have been removed, along with its sessions.
     if (/ENOENT|does not exist|shutting down/.test(messageOf(error))) return
     throw new Error(
       `Its sessions on ${describeConnection(connection)} could not be ended and may still hold locks. End them there with: ` +

@@ -1,9 +1,10 @@
-/** libpq connection strings, in both of libpq's forms, as words; and words as environment, so that no password is in argv. */
+/** Parses and formats libpq connection strings, and converts them to environment variables so that no password appears in argv. */
 import { HoldfastError } from '../../core/errors.ts'
 
+/** Connection parameters by libpq keyword, such as `host` and `dbname`. */
 export type ConnectionWords = Readonly<Record<string, string>>
 
-/** Every word that Holdfast hands on, with the environment variable that libpq's programs read it from. */
+/** The supported keywords, each with the environment variable that libpq reads it from. */
 const ENVIRONMENT: Record<string, string> = {
   host: 'PGHOST',
   hostaddr: 'PGHOSTADDR',
@@ -27,7 +28,11 @@ const ENVIRONMENT: Record<string, string> = {
   client_encoding: 'PGCLIENTENCODING',
 }
 
-/** The words of `host=… dbname=…` or `postgresql://…`. Throws CONFIG_INVALID; the message holds no value of the string. */
+/**
+ * Parses a connection string of the form `host=… dbname=…` or `postgresql://…`.
+ *
+ * @throws CONFIG_INVALID if it is malformed, has an unsupported keyword or lists several hosts. The message never contains a value.
+ */
 export function parseConnection(connection: string): ConnectionWords {
   const words = /^postgres(ql)?:\/\//.test(connection) ? fromUrl(connection) : fromPairs(connection)
   for (const word of Object.keys(words)) {
@@ -38,7 +43,7 @@ export function parseConnection(connection: string): ConnectionWords {
   return words
 }
 
-/** Words as one libpq string; an existing word is overridden by `change`, and removed where that is undefined. */
+/** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
 export function formatConnection(words: ConnectionWords, change: Record<string, string | undefined> = {}): string {
   return Object.entries({ ...words, ...change })
     .filter((entry): entry is [string, string] => entry[1] !== undefined)
@@ -46,21 +51,24 @@ export function formatConnection(words: ConnectionWords, change: Record<string, 
     .join(' ')
 }
 
-/** The same connection to another database. */
+/** Returns the connection string with a different database. */
 export function withDatabase(connection: string, dbname: string): string {
   return formatConnection(parseConnection(connection), { dbname })
 }
 
-/** A name as PostgreSQL's programs take one: they read some names as a connection, and pg_amcheck's `--database` as a pattern. */
+/**
+ * Formats a database name as a program argument. PostgreSQL's programs would read some plain names as connection strings, and pg_amcheck
+ * reads `--database` as a pattern.
+ */
 export const databaseArgument = (dbname: string): string => formatConnection({ dbname })
 
-/** What may stand in a log, a record or a message: where it leads to, without the password. */
+/** Returns `user@host:port/dbname`, without the password, for logs, records and messages. */
 export function describeConnection(connection: string): string {
   const { host, hostaddr, port, dbname, user } = parseConnection(connection)
   return `${user ? `${user}@` : ''}${host ?? hostaddr ?? 'localhost'}:${port ?? '5432'}/${dbname ?? ''}`
 }
 
-/** For pg_dump and its like: everything of the connection, by environment. */
+/** Returns the connection as `PG*` environment variables for libpq programs such as pg_dump. */
 export function pgEnvironment(connection: string): Record<string, string> {
   const words = { application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }
   return Object.fromEntries(Object.entries(words).map(([word, value]) => [ENVIRONMENT[word] as string, value]))

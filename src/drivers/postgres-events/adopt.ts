@@ -1,8 +1,10 @@
-/** Dumps of the whole event store that were taken without Holdfast, as points that are restored whole. */
 import type { Adoption } from '../driver.ts'
 import { createAdoption } from '../postgres-logical/adopt.ts'
 import { type EventsSourceConfig, logicalOf } from './config.ts'
 
+/**
+ * Imports existing dumps of the whole event store. They have no record of the settled event number, so they can be restored only in full.
+ */
 export function createEventsAdoption(config: EventsSourceConfig, connection: string): Adoption {
   const { table, outbox, watermarks } = config.events
   return createAdoption(logicalOf(config), connection, {

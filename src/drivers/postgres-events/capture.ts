@@ -1,4 +1,4 @@
-/** One consistent capture: the dump, and the event log, the watermarks and each lens as scripts, all in one exported snapshot. */
+/** Backs up an event store from one exported snapshot: a logical dump, plus SQL scripts of the event log, the watermarks and each lens. */
 import { messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
@@ -11,12 +11,12 @@ import { describeLog, logOf } from './log.ts'
 import { watermarksOf } from './watermarks.ts'
 
 export interface EventsSource {
-  /** Its name in the configuration. */
+  /** Name of the source in the configuration. */
   name: string
   config: ReadyEvents
   connection: string
   lockWaitMs: number
-  /** How long those who have taken a number and not committed are waited for. */
+  /** How long to wait for open transactions that may hold an uncommitted event number. */
   settleMs: number
 }
 

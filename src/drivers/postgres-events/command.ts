@@ -1,4 +1,3 @@
-/** A command of the user's own about a database: PG* and DATABASE_URL lead there, and it exits 0 when all is well. */
 import { seconds } from '../../core/duration.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion } from '../../core/records.ts'
@@ -16,7 +15,7 @@ export interface Question {
   timeoutMs?: number
 }
 
-/** Throws what `run` throws. */
+/** Runs a user's command with `PG*` and `DATABASE_URL` pointing to the database. Throws if it fails or times out. */
 export async function ask(
   { run: [program = '', ...args], cwd, timeoutMs = TIMEOUT_MS }: Question,
   connection: string,
@@ -32,7 +31,7 @@ export const baselineQuestion = (baseline: Baseline): Question => ({
   timeoutMs: seconds(baseline.timeout) * 1000,
 })
 
-/** A command that fails is a result. */
+/** Runs the command, and reports a failure as a failed check instead of throwing. */
 export async function asAssertion(name: string, question: Question, connection: string, signal: AbortSignal): Promise<Assertion> {
   const expected = `${question.run.join(' ')} exits 0`
   try {
@@ -44,7 +43,7 @@ export async function asAssertion(name: string, question: Question, connection: 
   }
 }
 
-/** Without the password, which is in PGPASSWORD. */
+/** Omits the password, which is passed in `PGPASSWORD`. */
 function urlOf(connection: string): string {
   const { user = '', host = '', hostaddr, port = '5432', dbname = '' } = parseConnection(connection)
   const words = new URLSearchParams({ host: hostaddr ?? host, port, user })

@@ -1,4 +1,7 @@
-/** What a source of this driver is configured with: an event log, its outbox and watermarks, and the lenses that are projected from it. */
+/**
+ * Configuration of an event store source: the event log, its outbox and watermarks, and the lenses (schemas that projectors build from the
+ * log).
+ */
 import { z } from 'zod'
 import { assertionName, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
@@ -38,6 +41,7 @@ const lens = z.strictObject({
 
 export const PARTS = ['database', 'globals', 'plain', 'schema', 'eventlog', 'watermarks', 'lenses'] as const
 
+/** Schema of a source with `driver: postgres-events`. */
 export const eventsSource = z.strictObject({
   driver: z.literal('postgres-events'),
   ...postgresSource,
@@ -76,7 +80,7 @@ export const eventsSource = z.strictObject({
 export type EventsSourceConfig = z.infer<typeof eventsSource>
 export type ReadyEvents = WithPrograms<EventsSourceConfig>
 
-/** The same database as a source of postgres-logical, which does what is not about events. */
+/** Returns the equivalent postgres-logical configuration. That driver handles everything that is not specific to events. */
 export function logicalOf<C extends EventsSourceConfig>(config: C): LogicalSourceConfig & Pick<C, 'binDir'> {
   const { events: _events, lenses: _lenses, baseline: _baseline, parts, verify, ...shared } = config
   const kept = ['database', 'globals', 'plain', 'schema'] as const

@@ -1,4 +1,3 @@
-/** An event store as it was when an event was its last: the events after it leave, and with them all that knows of them. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
@@ -10,7 +9,11 @@ import { withoutTriggers } from './triggers.ts'
 import { coherence } from './verify.ts'
 import { recordedWatermark } from './watermarks.ts'
 
-/** Throws TARGET_OUT_OF_RANGE where an event up to this one may still have come after the point. */
+/**
+ * Checks that the recovery point is known to contain every committed event up to `sequence`.
+ *
+ * @throws TARGET_OUT_OF_RANGE if `sequence` is past its settled event number, or if the recovery point was imported.
+ */
 export function requireSettled(manifest: Manifest, sequence: number): void {
   const object = `${manifest.source}/${manifest.id}`
   if (manifest.adopted)
@@ -34,11 +37,11 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
   })
 }
 
-/** What of a lens has seen events that leave: its contents cannot be cut, only projected anew. */
+/** A lens that has processed events after the target. It cannot be rewound, so it must be emptied and rebuilt. */
 export interface AheadLens {
   lens: string
   projector: string
-  /** Not known of a projector without a watermark. */
+  /** The last processed event. Undefined if the projector has no watermark. */
   seen?: bigint
   projection?: string
 }
@@ -56,7 +59,10 @@ function rowsIn(lens: string, { content }: Manifest): number {
   return tablesIn(lens, Object.keys(tables)).reduce((sum, table) => sum + (tables[table]?.rows ?? 0), 0)
 }
 
-/** All in one transaction. The sequence stays where it is: no number is given twice. */
+/**
+ * Rewinds a restored event store to event `sequence` in one transaction: deletes later events and outbox rows, lowers the watermarks, and
+ * empties the lenses that are ahead. The SQL sequence is not reset, so event numbers are never reused.
+ */
 export async function cutTo(config: EventsSourceConfig, connection: string, manifest: Manifest, sequence: number): Promise<void> {
   requireSettled(manifest, sequence)
   const ahead = lensesAhead(config, manifest, sequence)
@@ -74,7 +80,7 @@ export async function cutTo(config: EventsSourceConfig, connection: string, mani
     ])
     await client.query(triggers.off)
     try {
-      // Without cascade: what else hangs on a lens is not to be emptied unsaid.
+      // No CASCADE, which would silently empty other tables that refer to a lens.
       if (lenses.length > 0) await client.query(`truncate ${lenses.map(({ name }) => name).join(', ')}`)
       const mark = quoted(watermarks.sequence)
       await client.query(`update ${quoted(watermarks.table)} set ${mark} = 0 where ${asText(watermarks.projector)} = any($1)`, [
@@ -110,7 +116,7 @@ async function requireCoherent(client: Client, config: EventsSourceConfig): Prom
   )
 }
 
-/** For the operator: what has to be built anew, and what else has seen events that are gone. */
+/** Returns notes for the operator on which lenses must be rebuilt, and which other projectors had processed the deleted events. */
 export function cutNotes(config: EventsSourceConfig, manifest: Manifest, sequence: number): string[] {
   const ahead = lensesAhead(config, manifest, sequence)
   const own = new Set(Object.values(config.lenses).map(({ projector }) => projector))

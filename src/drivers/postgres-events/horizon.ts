@@ -1,18 +1,20 @@
-/**
- * Up to which number the order of events is settled. Sequences give numbers outside of transactions: one that took a
- * lower number may commit after one with a higher, so the highest number that is there is no boundary.
- */
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import type { EventsConfig } from './config.ts'
 import { quoted } from './names.ts'
 
+/**
+ * The event number up to which no transaction can still add an event.
+ *
+ * Sequences are not transactional, so a lower number can commit after a higher one. The highest number in the log is therefore not a safe
+ * boundary.
+ */
 export interface Horizon {
-  /** Every number up to this one is decided, unless somebody may still hold one: then none is known to be. */
+  /** Every number up to this value is committed or permanently unused. Zero if `unsure` is set. */
   upTo: bigint
-  /** The number that the sequence began with. */
+  /** Start value of the sequence. */
   start: bigint
-  /** Why a hole may be filled by somebody, whatever its number. */
+  /** The reason why no boundary could be determined. If set, any gap in the log may still be filled. */
   unsure?: string
 }
 
@@ -23,7 +25,7 @@ export interface NumberSequence {
   start: string
 }
 
-/** The sequence that numbers the events: owned by the column, or named in its default. */
+/** Finds the sequence that numbers the events. The column either owns it or names it in its default. */
 export async function sequenceOf(client: Client, { table, sequence }: EventsConfig): Promise<NumberSequence | undefined> {
   const { rows } = await client.query<NumberSequence>(
     `select s.seqrelid::text as oid, s.seqcache::text as cache, s.seqincrement::text as increment, s.seqstart::text as start
@@ -39,8 +41,10 @@ export async function sequenceOf(client: Client, { table, sequence }: EventsConf
 }
 
 /**
- * Asked before the snapshot is taken. Who calls nextval keeps a lock on the sequence to the end of its transaction: once
- * all who held one after the number was read are gone, that number and those below it are in the log or never will be.
+ * Determines the settled event number. Call it before taking the snapshot.
+ *
+ * A transaction that calls `nextval` holds a lock on the sequence until it ends. This reads the last value, then waits for the transactions
+ * that hold the lock. After that, each number up to that value is committed or permanently unused.
  */
 export async function horizonOf(
   connection: string,
@@ -59,7 +63,7 @@ export async function horizonOf(
       [sequence.oid],
     )
     if (rows[0]?.replica) return never('a replica does not know the open transactions of its primary')
-    // After the number: whoever took one before and has no lock now has ended.
+    // Read the locks after the last value: a transaction that took an earlier number and holds no lock now has ended.
     const first = await holders(client, sequence.oid, events)
     const until = Date.now() + waitMs
     let left = first
@@ -74,7 +78,7 @@ export async function horizonOf(
   })
 }
 
-/** Also who gives a number of its own choice. */
+/** Lists the transactions that use the sequence or write to the log. The latter may insert an explicit number. */
 async function holders(client: Client, sequence: string, { table }: EventsConfig): Promise<{ id: string; who: string }[]> {
   const { rows } = await client.query<{ id: string; who: string }>(
     `select distinct l.virtualtransaction as id,

@@ -1,4 +1,4 @@
-/** An event store on PostgreSQL: its log, outbox, watermarks and lenses in one snapshot, restored whole, to a number of the log, or lens by lens. */
+/** Driver for an event store on PostgreSQL. It restores the whole store, the store up to an event number, or individual lenses. */
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { destroyInstance } from '../postgres-common/instance.ts'
 import { mark } from '../postgres-common/mark.ts'
@@ -12,11 +12,11 @@ import { plan, restore } from './restore.ts'
 import { verify } from './verify.ts'
 
 export interface EventsTuning {
-  /** Of the source: two with the same settings may be backed up in the same second. */
+  /** Name of the source. It distinguishes sources with identical settings that are backed up in the same second. */
   name?: string
-  /** How long a table that somebody has locked is waited for; 60 s by default. */
+  /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number
-  /** How long a capture waits for those who have taken a number; 5 s by default. */
+  /** How long a backup waits for transactions that may hold an uncommitted event number. Defaults to 5 seconds. */
   settleMs?: number
 }
 

@@ -1,4 +1,4 @@
-/** Which lenses of a point go into a live database, and whether they can. */
+/** Validates the selected lenses of a recovery point, and loads them with their watermarks into the live database in one transaction. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { RestoreChoice } from '../driver.ts'
@@ -12,7 +12,7 @@ import { recordedWatermark } from './watermarks.ts'
 export type Mode = NonNullable<RestoreChoice['mode']>
 
 export interface LensTable {
-  /** As SQL. */
+  /** Qualified name, quoted for SQL. */
   name: string
   key?: { constraint: string; columns: string[] }
 }
@@ -21,12 +21,17 @@ export interface ChosenLens {
   lens: string
   projector: string
   artifact: Artifact
-  /** Those of the live database. */
+  /** The lens's tables in the live database. */
   tables: LensTable[]
   views: string[]
 }
 
-/** Throws INPUT_INVALID, SOURCE_UNFIT. */
+/**
+ * Resolves lens names to their artifacts and live tables.
+ *
+ * @throws INPUT_INVALID if a lens is not configured.
+ * @throws SOURCE_UNFIT if the recovery point lacks the lens, or the live database lacks its tables.
+ */
 export async function chooseLenses(
   client: Client,
   config: EventsSourceConfig,
@@ -78,7 +83,11 @@ async function keyOf(client: Client, table: string): Promise<Pick<LensTable, 'ke
   return rows[0] ? { key: rows[0] } : {}
 }
 
-/** Throws SOURCE_UNFIT with what stands in the way of this mode. */
+/**
+ * Checks that the lenses can be loaded in `mode`.
+ *
+ * @throws SOURCE_UNFIT if the live tables do not allow the mode, or a lens is ahead of the live event log.
+ */
 export async function requireLoadable(
   client: Client,
   config: EventsSourceConfig,
@@ -113,7 +122,7 @@ function unfit(lenses: readonly ChosenLens[], message: string, next: string): Ho
   return new HoldfastError('SOURCE_UNFIT', message, { object: lenses.map(({ lens }) => lens).join(', '), next })
 }
 
-/** Truncated with cascade, those would be emptied too, unsaid. */
+/** Lists foreign keys from other tables to `tables`. Truncating with CASCADE would silently empty those other tables. */
 async function referringFrom(client: Client, tables: readonly LensTable[]): Promise<string[]> {
   const { rows } = await client.query<{ one: string }>(
     `select distinct format('%s by %s', c.confrelid::regclass, c.conrelid::regclass) as one from pg_constraint c

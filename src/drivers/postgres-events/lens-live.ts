@@ -1,4 +1,3 @@
-/** Single lenses restored from their parts into the live database, beside everything else that goes on there. */
 import type { Manifest } from '../../core/records.ts'
 import type { Filling, RestoreChoice, Swapped } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
@@ -24,7 +23,7 @@ export async function checkLenses(
   )
 }
 
-/** Nothing is made beside: one transaction either has it all or leaves everything as it was. */
+/** The stage step for lenses. It only reports their size: the load is a single transaction, so no staging database is needed. */
 export function lensesAside(manifest: Manifest, parts: readonly string[]): { database: string; bytes: number } {
   const chosen = manifest.artifacts.filter(({ part }) => parts.includes(part))
   return { database: parts.join(', '), bytes: chosen.reduce((sum, { storedBytes }) => sum + storedBytes, 0) }
@@ -49,7 +48,10 @@ export async function swapLenses(
   return { database: parts.join(', '), notes: lenses.map((lens) => noteOf(lens, manifest, mode)) }
 }
 
-/** By a try before this one, whose answer was lost: there are rows, and they are those of the point. */
+/**
+ * Detects that an earlier attempt committed the load but its result was lost: the tables have rows, and their digests match the recovery
+ * point.
+ */
 async function isLoaded(
   { config, connection, manifest, signal }: Pick<LensLoad, 'config' | 'connection' | 'manifest' | 'signal'>,
   lenses: readonly ChosenLens[],

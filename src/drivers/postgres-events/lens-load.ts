@@ -1,4 +1,3 @@
-/** Lenses loaded from their parts into the live database: all of them, with their watermarks, in one transaction or not at all. */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -56,7 +55,7 @@ async function* scriptOf(load: LensLoad, triggers: { off: string; on: string }, 
       mode === 'upsert' ? upserted(lens) : straight(columns),
     )
   yield* rowsOf(await source.read(watermarksPart(manifest)), new Set([config.events.watermarks.table]), watermarkRows(load))
-  // What came by an upsert stands beside what was there: nothing to compare it with.
+  // After an upsert the tables also contain live rows, so they cannot be compared with the manifest.
   if (mode !== 'upsert') for (const name of tables) yield* requireRows(name, columns.get(name) ?? '', manifest, live)
   for (const view of lenses.flatMap(({ views }) => views)) yield `refresh materialized view ${view};\n`
   yield `${triggers.on};\ncommit;\n`
@@ -74,7 +73,7 @@ async function* requireRows(name: string, columns: string, { content }: Manifest
   yield refuseUnless(String(rows === expected.rows && digest === expected.digest), message)
 }
 
-/** Notes the columns that the rows of each table came with. */
+/** Copies rows directly into their table, and records each table's column list in `columns`. */
 const straight = (columns: Map<string, string>): Rows => ({
   into: (table) => table,
   before: () => '',
@@ -85,7 +84,7 @@ const straight = (columns: Map<string, string>): Rows => ({
   sequence: (name, value, called) => `select pg_catalog.setval('${name}', ${value}, ${called});`,
 })
 
-/** Beside the rows that are there, then over those with the same key. */
+/** Copies rows into a temporary table, then upserts them by primary key. */
 function upserted({ tables }: ChosenLens): Rows {
   const beside = (name: string) => `holdfast_${tables.findIndex((table) => table.name === name)}`
   return {
@@ -102,7 +101,7 @@ function upserted({ tables }: ChosenLens): Rows {
       return `insert into ${name} ${columns} overriding system value select ${list} from pg_temp.${beside(name)} on conflict on constraint ${key?.constraint} do ${act};
 drop table pg_temp.${beside(name)};`
     },
-    // Never back: rows that are there already have numbers of their own.
+    // Never lower a sequence, because live rows may already use higher values.
     sequence: (name, value) =>
       `select pg_catalog.setval('${name}', greatest(${value}, (select last_value from ${name.replaceAll("''", "'")})), true);`,
   }
@@ -123,8 +122,8 @@ export function watermarksPart(manifest: Manifest): Artifact {
 }
 
 /**
- * Those of the projectors only, and none beyond what is settled: an event that was in flight below a watermark would
- * never be seen. After an upsert they go back and never on, since rows of then stand beside rows of now.
+ * Restores the watermarks of the selected projectors only. They are capped at the settled event number, because a projector would never
+ * process an in-flight event below its watermark. After an upsert, restored and live rows are mixed, so watermarks may only decrease.
  */
 function watermarkRows({ config, manifest, lenses, mode }: LensLoad): Rows {
   const { table, projector, sequence } = config.events.watermarks

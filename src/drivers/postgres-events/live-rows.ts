@@ -1,4 +1,3 @@
-/** Digests of live tables as psql sees them within its transaction, made like those of a manifest: from what COPY writes. */
 import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
@@ -13,20 +12,21 @@ import { linesOf } from './part-script.ts'
 
 type Table = Content['tables'][string]
 
-/** Of a table that no manifest lists. */
+/** Expected digest of a table that the manifest does not list. */
 export const NO_ROWS: Table = { rows: 0, digest: new RowDigest().digest() }
 
+/** Computes table digests from COPY output inside a running psql transaction. They are comparable with the digests in a manifest. */
 export interface Asking {
-  /** For the script, in which `\o /dev/null` holds: makes psql print the table. */
+  /** Returns script lines that make psql print the table. The script must otherwise run with `\o /dev/null`. */
   ask(table: string, columns: string): string
-  /** To the last question. */
+  /** Resolves to the digest for the most recent `ask`. */
   answer(): Promise<Table>
-  /** Reads what psql prints, to its end. */
+  /** Consumes psql's output until it ends. */
   listen(stdout: Readable): Promise<void>
 }
 
 export function askForRows(): Asking {
-  // No row is like it.
+  // A random end marker cannot collide with a row.
   const end = randomUUID()
   let asked = Promise.withResolvers<Table>()
   return {
@@ -47,7 +47,7 @@ export function askForRows(): Asking {
   }
 }
 
-/** Of tables of now. */
+/** Returns the row counts and digests of live tables, read in one snapshot. */
 export async function liveRows(
   { binDir }: { binDir: string },
   connection: string,
@@ -70,7 +70,7 @@ export async function liveRows(
   return found
 }
 
-/** Runs a script that comes on its input, to the first error. */
+/** Returns a psql command that runs a script from stdin and stops at the first error. */
 export function psqlFor(binDir: string, env: Record<string, string>): Command {
   return {
     program: join(binDir, 'psql'),

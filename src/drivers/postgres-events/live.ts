@@ -1,4 +1,4 @@
-/** Over a live event store: all of it by a database beside that is compared and swapped in, also up to an event; or single lenses. */
+/** Restores an event store in place: the whole database through a staging database, optionally up to an event, or individual lenses. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { LiveRestore, RestoreChoice } from '../driver.ts'
 import { createLive } from '../postgres-logical/live.ts'

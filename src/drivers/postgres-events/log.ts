@@ -1,4 +1,4 @@
-/** The event log as a snapshot has it: how far it goes, how far it is settled, what may still come in between. */
+/** Determines how far the event log is complete and how far each projector has read it, and records both in the manifest. */
 import type { Inventory, Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Client } from '../postgres-common/connect.ts'
@@ -6,7 +6,7 @@ import type { EventsConfig } from './config.ts'
 import type { Horizon } from './horizon.ts'
 import { quoted } from './names.ts'
 
-/** Numbers from and to, both missing. */
+/** An inclusive range of missing event numbers. */
 export interface Hole {
   from: bigint
   to: bigint
@@ -15,16 +15,16 @@ export interface Hole {
 export interface EventLog {
   events: number
   max: bigint
-  /** Everything up to here is there, or never will be. */
+  /** Every event up to this number is in the snapshot or will never be committed. */
   settled: bigint
   settledEvents: number
-  /** Missing below `max`, by transactions that may commit after the snapshot. */
+  /** Gaps below `max` that transactions may fill after the snapshot. */
   inFlight: Hole[]
 }
 
 export async function logOf(client: Client, events: EventsConfig, horizon: Horizon): Promise<EventLog> {
   const { count, max } = await sizeOf(client, events)
-  // What nobody holds any more is no hole that could be filled.
+  // Gaps up to the settled number are permanent, so only later gaps count as in flight.
   const from = horizon.unsure === undefined ? horizon.upTo + 1n : horizon.start
   const inFlight = await holesOf(client, events, from)
   const settled = inFlight[0] ? inFlight[0].from - 1n : max
@@ -46,7 +46,7 @@ export async function countTo(client: Client, { table, sequence }: EventsConfig,
   return Number(rows[0]?.count)
 }
 
-/** Missing numbers from `from` up to the highest that is there. */
+/** Lists the gaps between `from` and the highest event number. */
 async function holesOf(client: Client, { table, sequence }: EventsConfig, from: bigint): Promise<Hole[]> {
   const column = quoted(sequence)
   const { rows } = await client.query<{ from: string; to: string }>(
@@ -62,7 +62,7 @@ async function holesOf(client: Client, { table, sequence }: EventsConfig, from: 
 const KEY = 'event log'
 const LONGEST = 50
 
-/** For the manifest: the first holes only, which is all that matters for what is settled. */
+/** Returns the manifest entry for the log. It lists only the first gaps, since the lowest gap determines the settled number. */
 export function describeLog({ events, max, settled, settledEvents, inFlight }: EventLog): Inventory {
   const shown = inFlight.slice(0, LONGEST).map(({ from, to }) => (from === to ? `${from}` : `${from}-${to}`))
   return {
@@ -85,7 +85,11 @@ export interface RecordedLog {
   inFlightNumbers: string
 }
 
-/** What the manifest says. Throws INTEGRITY where it says nothing. */
+/**
+ * Reads the event log entry of a manifest.
+ *
+ * @throws INTEGRITY if the entry is missing.
+ */
 export function recordedLog(manifest: Manifest): RecordedLog {
   const log = manifest.inventory?.[KEY]
   const object = `${manifest.source}/${manifest.id}`

@@ -1,15 +1,15 @@
-/** Names of the configuration as SQL. */
+/** Builds SQL fragments for the configured tables and columns: quoted names, and statements that disable triggers. */
 import { identifier } from '../postgres-common/sql.ts'
 
-/** `event_core.event_log` is two names. */
+/** Quotes each part of a dotted name such as `event_core.event_log`. */
 export function quoted(name: string): string {
   return name.split('.').map(identifier).join('.')
 }
 
-/** What a column holds, by its type's own output: `::text` would run the function of a cast that somebody made for a type of theirs. */
+/** Converts a column to text with its type's output function. `::text` could run the function of a user-defined cast. */
 export const asText = (column: string): string => `format('%s', ${quoted(column)})`
 
-/** The tables of a point that are in this schema, as its content names them. */
+/** Returns the qualified table names that are in `schema`. */
 export function tablesIn(schema: string, tables: readonly string[]): string[] {
   return tables.filter((table) => table.startsWith(`${schema}.`) || table.startsWith(`${identifier(schema)}.`))
 }

@@ -1,18 +1,16 @@
-/**
- * What a part holds, made into one transaction of psql. Of the part only rows and where sequences stand are taken, and
- * only for tables that are expected: whatever else a script could say is never run.
- */
+/** Builds the psql script that loads a lens from its dump, and computes table digests from psql's output. */
 import type { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 
+/** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
 export interface Rows {
-  /** The table that the rows go into: the part's own, or a temporary one. */
+  /** The target of COPY: the table itself, or a temporary table. */
   into(table: string): string
-  /** What has to be there first. */
+  /** Statements to run before the COPY. */
   before(table: string): string
-  /** What follows on the rows of a table, which came with these columns. */
+  /** Statements to run after the COPY. `columns` is its column list in parentheses. */
   after(table: string, columns: string): string
-  /** How a sequence is set at the end. */
+  /** The statement that sets a sequence at the end. */
   sequence(name: string, value: string, called: string): string
 }
 
@@ -21,7 +19,12 @@ const SEQUENCE = /^SELECT pg_catalog\.setval\('((?:[^']|'')+)', (-?\d+), (true|f
 const ENCODING = /^SET client_encoding = '[A-Za-z0-9_]+';$/
 const NEWLINE = 10
 
-/** The statements of a part, in its order; those about sequences, which no rollback undoes, come last. */
+/**
+ * Converts a dump to load statements. Only the client encoding, the rows of `expected` tables and sequence values are used, so no other SQL
+ * in the dump is ever run. Sequences are set last, because a rollback does not undo `setval`.
+ *
+ * @throws INTEGRITY if the dump has rows of an unexpected table or is truncated.
+ */
 export async function* rowsOf(part: Readable, expected: ReadonlySet<string>, rows: Rows): AsyncGenerator<string | Buffer> {
   const sequences: string[] = []
   let copying: { table: string; columns: string } | undefined
@@ -52,7 +55,7 @@ export async function* rowsOf(part: Readable, expected: ReadonlySet<string>, row
 
 const END = Buffer.from('\\.\n')
 
-/** Each with its newline. */
+/** Yields the lines of a stream, including their newlines. */
 export async function* linesOf(part: Readable): AsyncGenerator<Buffer> {
   let rest: Buffer[] = []
   for await (const chunk of part as AsyncIterable<Buffer>) {

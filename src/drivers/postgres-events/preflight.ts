@@ -1,4 +1,4 @@
-/** Whether a capture of this event store can succeed, and what of it is as it is configured. Changes nothing. */
+/** Read-only checks that an event store can be backed up and matches its configuration. */
 import type { DriverContext, Preflight } from '../driver.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { preflight as preflightLogical } from '../postgres-logical/preflight.ts'

@@ -1,4 +1,4 @@
-/** A private instance with the contents of a point, as they are or up to an event. */
+/** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext, Restored, RestoreChoice, RestoreTarget } from '../driver.ts'
@@ -53,7 +53,12 @@ function sequenceIn(target: RestoreTarget): number {
   )
 }
 
-/** The first point whose log is settled to there: what is not events stands in it as near to that moment as can be. */
+/**
+ * Selects the oldest recovery point whose log is settled up to the target event, so that data outside the log is as close as possible to
+ * that event.
+ *
+ * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
+ */
 export function plan(target: RestoreTarget, manifests: readonly Manifest[]): { label: string; timeline: number; pointId: string } {
   const sequence = sequenceIn(target)
   const points = manifests.filter(({ inventory }) => inventory?.['event log']).toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))

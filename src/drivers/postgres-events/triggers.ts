@@ -1,7 +1,9 @@
-/** Triggers of the users' own, off for the length of a transaction: a log that refuses deletes, a column that says when. */
 import type { Client } from '../postgres-common/connect.ts'
 
-/** Statements; foreign keys stay checked. Each trigger is on again in the way that it was. */
+/**
+ * Returns statements that disable the user-defined triggers of `tables` and re-enable them in their original mode. Such triggers may reject
+ * deletes from the log or overwrite timestamps. Foreign keys are still enforced.
+ */
 export async function withoutTriggers(client: Client, tables: readonly string[]): Promise<{ off: string; on: string }> {
   const { rows } = await client.query<{ table: string; trigger: string; state: string }>(
     `select format('%I.%I', n.nspname, c.relname) as table, quote_ident(t.tgname) as trigger, t.tgenabled as state

@@ -1,4 +1,4 @@
-/** Every assertion of a proof: those of the database, and what makes it an event store that can be replayed. */
+/** Verifies a restored event store: the logical driver's checks, the event log's invariants, and the user's check commands. */
 import { messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import type { DriverContext, Target, UserAssertion } from '../driver.ts'
@@ -67,7 +67,7 @@ const notCompared = (actual: string): Assertion => ({
   actual,
 })
 
-/** What has to be true of any event store, at whichever number it ends. */
+/** Checks the invariants of any event store: no watermark is past event `max`, and every outbox row has its event. */
 export async function coherence(client: Client, { events }: EventsSourceConfig, max: bigint): Promise<Assertion[]> {
   const { outbox, watermarks } = events
   const none = async (name: string, expected: string, sql: string, values: string[] = []): Promise<Assertion> => {

@@ -1,10 +1,9 @@
-/** How far each projector has seen the log. */
 import type { Inventory, Manifest } from '../../core/records.ts'
 import type { Client } from '../postgres-common/connect.ts'
 import type { EventsConfig } from './config.ts'
 import { asText, quoted } from './names.ts'
 
-/** Per projector the lowest and the highest of its watermarks: it may have one for each world. */
+/** Returns the lowest and highest watermark of each projector, which may have one watermark per world. */
 export async function watermarksOf(client: Client, { watermarks }: EventsConfig): Promise<Inventory> {
   const { table, projector, sequence } = watermarks
   const { rows } = await client.query<{ projector: string; rows: string; least: string; most: string }>(
@@ -16,7 +15,7 @@ export async function watermarksOf(client: Client, { watermarks }: EventsConfig)
 
 const keyOf = (projector: string) => `watermark ${projector}`
 
-/** The highest of a projector at the moment of the point; undefined where it had none. */
+/** Returns a projector's highest watermark at backup time, or undefined if it had none. */
 export function recordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
   const most = manifest.inventory?.[keyOf(projector)]?.['most']
   return most === undefined ? undefined : BigInt(most)

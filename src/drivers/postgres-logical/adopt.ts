@@ -1,4 +1,4 @@
-/** Dumps that were taken without Holdfast, as points: archives of pg_dump as they are, scripts unpacked on their way. */
+/** Imports existing pg_dump archives and SQL scripts as recovery points, after reading each file in full to validate it. */
 import { stat } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -11,9 +11,9 @@ import { type Dump, inspect, type Inspected, NoDump, plainBytes } from './dump-f
 import { readyToRead } from './programs.ts'
 import { factsOf, recorded, type RecordedDatabase, type RecordedSource } from './facts.ts'
 
-/** What a driver on top of this one asks of a dump, and says of it. */
+/** Additional rules from a driver that builds on this driver. */
 interface Wanted {
-  /** A dump without these is none of this source. */
+  /** Tables that a dump must contain to belong to this source. */
   tables: readonly string[]
   warnings: readonly string[]
 }
@@ -22,6 +22,7 @@ interface Adopting extends Wanted {
   connection: string
 }
 
+/** Creates the importer for dump files. Archives are stored unchanged, and gzipped scripts are decompressed. */
 export function createAdoption(config: LogicalSourceConfig, connection: string, wanted: Wanted = { tables: [], warnings: [] }): Adoption {
   const on = { config, connection, ...wanted }
   return {
@@ -52,7 +53,7 @@ async function find(on: Adopting, context: DriverContext, from: readonly string[
   return found
 }
 
-/** What is wrong with one file is said of that file; what is wrong with the worker ends the search. */
+/** Reports a problem with one file as a skipped file. Rethrows any other error, which ends the scan. */
 function leftFor(error: unknown, file: string, { signal }: DriverContext): FoundBackups['left'][number] {
   if (signal.aborted) throw error
   if (error instanceof NoDump) return { from: file, why: error.message, broken: error.broken }
@@ -130,7 +131,7 @@ function changed(file: string): HoldfastError {
   })
 }
 
-/** An archive says how its database was made. A script does not: then as the source has it today. */
+/** An archive records how its database was created. A script does not, so the current properties of the source database are used. */
 async function databaseOf({ connection }: Adopting, { dump, script }: Inspected): Promise<RecordedDatabase> {
   const { bytes, roles, owner } = script
   const named = dump.database === undefined ? undefined : madeAs(dump, script.createDatabase ?? '')

@@ -1,4 +1,3 @@
-/** A dump in the directory format, measured like an archive: a table of contents, and a file for each table's rows. */
 import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
 import { join } from 'node:path'
 import { RowDigest } from '../postgres-common/row-digest.ts'
@@ -8,6 +7,7 @@ import { definitionsOf } from './definitions.ts'
 
 const CHUNK = 1024 * 1024
 
+/** Measures a dump in the directory format, which has a table of contents and one file per table. */
 export function measureFolder(folder: string, onContents: (entries: readonly Entry[]) => void): Measured {
   const head = readHead(() => {})
   if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)

@@ -1,43 +1,47 @@
 /**
- * The head of an archive of pg_dump, read as it comes: what was dumped from where, and the table of contents. Format 1.14
- * to 1.16, that is PostgreSQL 12 to 18; a later one is read as the last that is known.
+ * Parses and patches the header and table of contents (TOC) of a pg_dump archive.
+ *
+ * Supports formats 1.14 to 1.16 (PostgreSQL 12 to 18). Later formats are parsed like 1.16.
  */
 import { isUtf8 } from 'node:buffer'
 import { identifier } from '../postgres-common/sql.ts'
 
 export type Section = 'pre-data' | 'data' | 'post-data'
-/** By their numbers in an archive. */
+/** Sections by their numeric code in an archive. */
 const SECTIONS: Record<number, Section> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
 
+/** One object or data item in the table of contents. */
 export interface Entry {
   id: number
-  /** In the catalogue of the source; of rows, that of their table. */
+  /** The object's OID in the source database. For table data, the OID of the table. */
   oid: number
   /** `TABLE`, `TABLE DATA`, `SEQUENCE SET`, `ACL`, … */
   kind: string
-  /** Its name, without quotes. */
+  /** Unquoted object name. */
   name: string
   schema: string
   owner: string
   sql: string
-  /** Of rows, the statement that loads them. */
+  /** For table data, the COPY statement. */
   copy: string
-  /** In the directory format, the file with its data. */
+  /** In the directory format, the name of the data file. */
   file: string
-  /** Ids of the entries that it depends on. */
+  /** Ids of the entries that this entry depends on. */
   needs: number[]
-  /** Of a comment or a right, that of its object. Entries of a script have neither this nor the next two. */
+  /**
+   * A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no `section`, `drop` or `tablespace`.
+   */
   section?: Section
-  /** The statement that removes it. */
+  /** The DROP statement. */
   drop?: string
-  /** Empty for that of the database. */
+  /** Empty for the database's default tablespace. */
   tablespace?: string
 }
 
-/** `"schema"."name"`. */
+/** Returns the entry's name as `"schema"."name"`. */
 export const sqlNameOf = ({ schema, name }: Entry): string => `${identifier(schema)}.${identifier(name)}`
 
-/** The table and the columns of a COPY statement, as SQL. */
+/** Returns the table name and column list of a COPY statement, as SQL. */
 export function copyTarget(copy: string): { name: string; columns: string } {
   const [, name, columns = ''] = COPIED.exec(copy) ?? []
   if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
@@ -46,42 +50,48 @@ export function copyTarget(copy: string): { name: string; columns: string } {
 
 const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
 
-/** Of rows that were dumped with `--inserts`: the server may take some and refuse others. */
+/** True for table data dumped with `--inserts`. Unlike COPY, such a load can partly succeed. */
 export const hasInserts = ({ copy }: Entry): boolean => copy === ''
 
-/** The table that rows are sent to, as SQL. */
+/** Returns the SQL name of the table that the entry's rows are loaded into. */
 export const targetOf = (entry: Entry): string => (hasInserts(entry) ? sqlNameOf(entry) : copyTarget(entry.copy).name)
 
-/** Some partitions are loaded through their parent, which has the rows of the others, too. */
+/** False for a partition that is loaded through its parent table, together with the other partitions. */
 export const isLoadedDirectly = (entry: Entry): boolean => unquoted(targetOf(entry)) === unquoted(sqlNameOf(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
-/** The directory format calls itself tar, whose files it has. */
+/** The directory format uses the format code of tar, because both have the same files. */
 const FORMATS = { custom: 1, directory: 3 } as const
 
-/** Raised where the bytes that are there end within a value; nothing was read then. */
+/** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
 class Short extends Error {}
 const SHORT = new Short()
 
 export class UnknownArchive extends Error {}
 
-/** A number is a sign and four bytes. */
+/** An archive stores an integer as a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
 export interface Head {
-  /** Takes the next bytes; gives those that are read, corrected, and, once the head is at its end, what follows it. */
+  /**
+   * Parses the next chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it.
+   */
   take(chunk: Buffer): { head: Buffer; rest?: Buffer }
   entries: Entry[]
-  /** By pg_dump itself. */
+  /** True if pg_dump compressed the data. */
   compressed(): boolean
 }
 
-/** May change the statement of an entry, but not its length. */
+/** Patches the SQL of an entry in place. It cannot change the length. */
 export type Correct = (sql: Buffer, kind: string) => void
 
-/** Where the data of an entry begins in the file: with it pg_restore reads nothing else. Undefined where it is not there. */
+/** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
 export type PlaceOf = (id: number) => number | undefined
 
+/**
+ * Creates a streaming parser for the header and TOC. It modifies the input buffers to apply `patch` and the data offsets. Its `take` method
+ * throws `UnknownArchiveError` for an unsupported format.
+ */
 export function readHead(correct: Correct, placeOf: PlaceOf = () => undefined): Head {
   const entries: Entry[] = []
   let pending: Buffer = Buffer.alloc(0)
@@ -104,7 +114,7 @@ export function readHead(correct: Correct, placeOf: PlaceOf = () => undefined): 
     } catch (error) {
       if (error !== SHORT) throw error
       const head = pending.subarray(0, at)
-      // A copy: whoever gave the chunk may use its memory again.
+      // Copy the remainder, because the caller may reuse the chunk's memory.
       pending = Buffer.from(pending.subarray(at))
       return { head }
     }
@@ -117,7 +127,7 @@ interface Archive {
   minor: number
   format: number
   compressed: boolean
-  /** How many entries there are. */
+  /** Number of TOC entries. */
   expected: number
 }
 
@@ -126,14 +136,14 @@ type Cursor = ReturnType<typeof cursorOf>
 function cursorOf(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
-    /** Says where the data of an entry begins; 2 is for a place that is known. */
+    /** Skips an entry's data offset field, and overwrites it if `at` is given. The flag value 2 marks a known offset. */
     place(at: number | undefined): void {
       const start = cursor.skip(1 + OFFSET_BYTES)
       if (at === undefined) return
       bytes[start] = 2
       bytes.writeBigUInt64LE(BigInt(at), start + 1)
     },
-    /** Where the next `length` bytes begin. */
+    /** Advances by `length` bytes and returns the previous position. */
     skip(length: number): number {
       const start = cursor.at
       if (start + length > bytes.length) throw SHORT
@@ -152,7 +162,7 @@ function cursorOf(bytes: Buffer, from: number) {
       const start = cursor.skip(length)
       const text = bytes.subarray(start, start + length)
       change?.(text)
-      // In a database of another encoding as single bytes, so that two names never become one.
+      // Decode invalid UTF-8 as latin1, so that distinct names in another encoding stay distinct.
       return text.toString(isUtf8(text) ? 'utf8' : 'latin1')
     },
   }
@@ -165,7 +175,7 @@ function readBeginning(cursor: Cursor): Archive {
   const format = cursor.byte()
   if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
     throw new UnknownArchive(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
-  // How it is compressed; since 1.15 as one byte.
+  // The compression field is a single byte since format 1.15.
   const compressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
   for (let field = 0; field < 7; field += 1) cursor.number()
   for (const _ of ['database', 'server version', 'pg_dump version']) cursor.text()

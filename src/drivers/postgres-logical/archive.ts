@@ -1,4 +1,4 @@
-/** An archive of pg_dump, measured as it passes: rows and digest of each table, large objects, sequences, definitions. */
+/** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { RowDigest } from '../postgres-common/row-digest.ts'
 import { copyTarget, type Entry, NUMBER_BYTES, readHead } from './archive-head.ts'
@@ -6,38 +6,40 @@ import { type Definitions, definitionsOf } from './definitions.ts'
 import { blankServerNotes } from '../postgres-common/server-notes.ts'
 
 export interface Measured extends Definitions {
-  /** By their names in SQL; the columns as SQL in the order in which the rows have them. */
+  /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
   tables: Record<string, { rows: number; digest: string; columns: string }>
   largeObjects: { count: number; digest: string }
-  /** Of the archive. */
+  /** Size of the archive. */
   bytes: number
 }
 
 export class CutOff extends Error {}
 
-/** Where the reader stands between two pushes. */
+/** The element that the parser expects next. */
 type Place = 'block' | 'entry' | 'rows' | 'object' | 'content'
 
 const ROWS = 1
 const OBJECTS = 3
 
 export interface ArchiveReader {
-  /** Gives the bytes to pass on, which are those that it took, corrected; of the head they may come later. */
+  /** Parses a chunk and returns the patched bytes to pass on. TOC bytes may be held back until their entry is complete. */
   push(chunk: Buffer): Buffer
-  /** What it held; throws where it was cut off. */
+  /** Returns the statistics. Throws `TruncatedArchiveError` if the archive is incomplete. */
   end(): Measured
 }
 
-/** Is given the archive in its parts, each byte as it stands there; what it is given is read over by the next bytes. */
+/** Receives the raw bytes of the archive, section by section. Buffers are reused, so a visitor must copy the bytes that it keeps. */
 export interface Parts {
   contents(bytes: Buffer): void
-  /** The data of an entry begins. In the archive its kind and its id stand before it. */
+  /** Starts the data block of an entry. The block's kind and id are not repeated in `data`. */
   begin(kind: number, id: number): void
   data(bytes: Buffer): void
   end(): void
 }
 
-/** `onContents` is told the table of contents, before any data: pg_dump holds all its locks then. */
+/**
+ * Creates a streaming reader for the custom format. `onContents` is called with the TOC before any data, when pg_dump holds all its locks.
+ */
 export function readArchive(onContents: (entries: readonly Entry[]) => void = () => {}, parts?: Parts): ArchiveReader {
   const head = readHead(blankServerNotes)
   const objects = measureObjects()
@@ -47,9 +49,9 @@ export function readArchive(onContents: (entries: readonly Entry[]) => void = ()
   let place: Place = 'block'
   let kind = 0
   let table = new RowDigest()
-  /** Of the piece of data that is being read. */
+  /** Bytes remaining in the current data chunk. */
   let left = 0
-  /** A number that a push ended within. */
+  /** Buffers an integer that is split across two pushes. */
   const number = new Uint8Array(NUMBER_BYTES)
   const numberView = new DataView(number.buffer)
   let digits = 0
@@ -79,7 +81,7 @@ export function readArchive(onContents: (entries: readonly Entry[]) => void = ()
 
   const readData = (chunk: Buffer): void => {
     const view = new DataView(chunk.buffer, chunk.byteOffset, chunk.length)
-    // Where the data of an entry begins or goes on in this chunk; less than 0 between two of them.
+    // Offset in this chunk where the current entry's data starts or continues. Negative between entries.
     let from = place === 'block' || place === 'entry' ? -1 : 0
     const took = (value: number, at: number): void => {
       const before = place
@@ -143,15 +145,15 @@ export function readArchive(onContents: (entries: readonly Entry[]) => void = ()
   }
 }
 
-/** An oid beyond 2^31 is written as a negative number. */
+/** An OID of 2^31 or more is stored as a negative number. */
 function numberAt(view: DataView, at: number): number {
   const value = view.getUint32(at + 1, true)
   return view.getUint8(at) === 0 ? value : 2 ** 32 - value
 }
 
 /**
- * Tables that were dumped without a row have an entry as well. Partitions by the hash of an enum are loaded through their
- * parent, since its values have another hash in each database: there they are one table.
+ * Returns the statistics by table name, including empty tables. Partitions that are hashed on an enum are loaded through their parent,
+ * because enum values hash differently in each database. They are counted as one table.
  */
 export function namedTables(entries: readonly Entry[], digests: ReadonlyMap<number, RowDigest>): Measured['tables'] {
   const found = new Map<string, { columns: string; digest: RowDigest }>()
@@ -166,7 +168,10 @@ export function namedTables(entries: readonly Entry[], digests: ReadonlyMap<numb
   return Object.fromEntries(sorted.map(([name, { columns, digest }]) => [name, { rows: digest.rows, digest: digest.digest(), columns }]))
 }
 
-/** As with rows, the order does not matter: the sum of the first 64 bits of the BLAKE3 of each, its number before it. */
+/**
+ * Creates an order-independent digest of large objects: the sum of the first 64 bits of each object's BLAKE3, computed over its OID and
+ * content.
+ */
 export function measureObjects() {
   let count = 0
   let sum = 0n

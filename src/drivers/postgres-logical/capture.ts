@@ -1,4 +1,7 @@
-/** One consistent capture: a session exports a snapshot, every pg_dump reads through it, and what they write is measured. */
+/**
+ * Takes a consistent logical backup: exports a snapshot, runs every pg_dump on it, and starts over if a table is rewritten before it is
+ * locked.
+ */
 import { createHash } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -24,29 +27,36 @@ import { together } from './together.ts'
 import { warningsIn } from './warnings.ts'
 
 export interface LogicalSource {
-  /** Its name in the configuration. */
+  /** Name of the source in the configuration. */
   name: string
   config: ReadySource
   connection: string
-  /** How long a table that somebody has locked is waited for. */
+  /** How long to wait for a locked table. */
   lockWaitMs: number
   cutSizes?: CutSizes | undefined
 }
 
-/** What another driver takes beside the dump, in the same snapshot. */
+/** Hooks with which another driver adds data from the same snapshot to the backup. */
 export interface Additions {
-  /** The session sees the snapshot. */
+  /** Returns entries for the manifest's inventory. `client` reads from the snapshot. */
   look(client: Client, onWarning: (text: string) => void): Promise<Inventory>
-  /** Stored while the database is dumped. */
+  /** Stores additional parts while the main dump runs. */
   parts(dump: { store(part: Part): Promise<Artifact[]>; context: DriverContext; omissions: Omissions }): Promise<{
     artifacts: Artifact[]
     inventory: Inventory
   }>
 }
 
-/** A table that is refilled twice a second spoils a snapshot now and then; one that never rests spoils them all. */
+/** A frequently rewritten table can invalidate several snapshots in a row. After this many, the backup fails. */
 const SNAPSHOTS = 20
 
+/**
+ * Dumps the configured parts from one snapshot and stores them in `sink`. Returns the artifacts and the content statistics for later
+ * verification.
+ *
+ * @throws SOURCE_LOCKED if a table stays locked or is rewritten repeatedly.
+ * @throws CANCELLED if the signal is aborted.
+ */
 export async function capture(
   source: LogicalSource,
   context: DriverContext,
@@ -59,7 +69,7 @@ export async function capture(
   const nameOf = (attempt: number) => `holdfast ${run} ${attempt}`
   const applicationName = nameOf(request.attempt)
   const place = describeConnection(connection)
-  // A worker that was killed leaves what its sessions and its folder hold to the next try.
+  // Terminate the sessions of earlier attempts, which a killed worker may have left behind.
   await endSessions(
     connection,
     Array.from({ length: request.attempt - 1 }, (_, index) => nameOf(index + 1)),
@@ -76,8 +86,8 @@ export async function capture(
         const stored = storedPieces(request.base, new Date())
         return await captureSnapshot({ source, applicationName, folder, sink, context, stored, ...(additions && { additions }) })
       } catch (error) {
-        // A session that waits for a lock does not see that its program has gone.
-        // Where the server cannot be reached there is none to end, and the first error says more.
+        // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
+        // original error is more useful.
         await endSessions(connection, [applicationName]).catch(() => {})
         const rewritten = context.signal.aborted ? undefined : rewrittenIn(error)
         if (!rewritten) throw error
@@ -95,7 +105,10 @@ export async function capture(
   }
 }
 
-/** The same for every try of a run. Two sources that begin in the same second have points of the same id. */
+/**
+ * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
+ * in the same second have the same id.
+ */
 export function runName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
   const source = createHash('sha256')
     .update(JSON.stringify([name, connection, config]))
@@ -114,8 +127,8 @@ interface Capture {
 }
 
 /**
- * The session that exports the snapshot reads catalogues only. pg_dump begins at once, before anything else is done, and
- * locks what it reads: a second session with locks of its own could wait for a TRUNCATE that waits for pg_dump.
+ * The session that exports the snapshot reads only catalogs, and pg_dump starts first and takes the table locks. A second session with its
+ * own locks could end up waiting for a TRUNCATE that is itself waiting for pg_dump.
  */
 async function captureSnapshot({ source, applicationName, folder, sink, context, stored, additions }: Capture): Promise<Captured> {
   const { connection } = source
@@ -144,12 +157,12 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       await Promise.all([...locked, requireNoQueue(readers.clients[0], applicationName, locked)])
       await Promise.all(dumps.map((dump) => dump.goOn(true)))
       return storeBeside({ dumping, omissions, requireLocked, ...(additions && { additions }) }).catch((error: unknown) => {
-        // What is stored by now stays under its name: only another try of the whole run has other ones.
+        // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
         const rewritten = rewrittenIn(error)
         throw rewritten ? tooBusy(rewritten, describeConnection(connection)) : error
       })
     }
-    // Each is awaited, also after a failure: its program would take the files of the next snapshot for its own.
+    // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [beside, ...dumps.map((dump) => () => dump.finished)] as const
     const [{ artifacts, inventory }, ...dumped] = await together(tasks, async () => {
       failed.abort()
@@ -183,7 +196,7 @@ function recordMissingParts(omissions: Omissions, { parts, rolePasswords }: Read
     ])
 }
 
-/** All at once: behind a TRUNCATE that waits for the first one, the second would find its tables emptied. */
+/** Starts all dumps together. If a TRUNCATE queued behind the first dump, a later dump would find the table empty. */
 function startDumps(dumping: Dumping): Dump[] {
   const { parts, format } = dumping.options.config
   const archives = [...new Set(parts)].filter((part) => part !== 'globals')
@@ -201,7 +214,7 @@ interface Beside {
   requireLocked(dump: Dump): Promise<void>
 }
 
-/** What is not in the snapshot, as near to it as can be, and what another driver adds. */
+/** Stores the globals, which cannot be read from the snapshot, and the parts that another driver adds. */
 async function storeBeside({
   dumping,
   omissions,
@@ -219,13 +232,13 @@ async function storeBeside({
   }
   if (!additions) return { artifacts }
   const { connection, applicationName, snapshot, lockWaitMs } = options
-  // In a session that ends right after it: it reads tables.
+  // Use a short-lived session, because the hook reads tables and so takes locks.
   const looked = await withReaders(connection, { applicationName, lockWaitMs, signal: context.signal, snapshot }, ({ clients: [client] }) =>
     additions.look(client, onWarning),
   )
   let count = 0
   const store = async (part: Part): Promise<Artifact[]> => {
-    // A name of its own, so that this one can be ended alone.
+    // A separate session name allows terminating this dump without affecting the others.
     const name = `${applicationName} ${++count}`
     const failed = new AbortController()
     const within = { ...context, signal: AbortSignal.any([context.signal, failed.signal]) }
@@ -261,7 +274,10 @@ function consistencyOf({ config, facts }: DumpOptions, { time, lsn, snapshot }: 
   }
 }
 
-/** Ends every session of these names, and of those that begin with one and a space; the role may always end its own. */
+/**
+ * Terminates every session whose `application_name` equals one of the names, or starts with one followed by a space. A role needs no
+ * privilege to terminate its own sessions.
+ */
 export async function endSessions(connection: string, applicationNames: readonly string[]): Promise<void> {
   if (applicationNames.length === 0) return
   await withClient(connection, {}, async (client) => {

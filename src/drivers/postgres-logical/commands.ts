@@ -1,4 +1,3 @@
-/** The programs of a dump, as data. Passwords travel by environment; all parts read the same exported snapshot. */
 import { join } from 'node:path'
 import type { Command } from '../../process/command.ts'
 import { programEnvironment, psqlEnvironment } from '../postgres-common/session.ts'
@@ -14,26 +13,29 @@ export interface DumpOptions {
   config: ReadySource
   connection: string
   facts: DatabaseFacts
-  /** None has pg_dump take its own. */
+  /** If omitted, pg_dump takes its own snapshot. */
   snapshot?: string | undefined
-  /** Names the sessions of this try, so that they can be found and ended. */
+  /** Identifies the sessions of this attempt, so that they can be found and terminated. */
   applicationName: string
   lockWaitMs: number
-  /** Of the objects that an archive is stored in; the usual ones where it is absent. */
+  /** Overrides the default sizes for splitting the archive into objects. */
   cutSizes?: CutSizes | undefined
 }
 
-/** Of a session that reads for as long as it takes, ends soon after its program, and prints equal values alike everywhere. */
+/**
+ * Returns the environment for a dump: no statement timeout, prompt detection of a dead client, and a fixed output format. The password is
+ * passed here and never in argv.
+ */
 export function dumpEnvironment({ connection, facts, applicationName }: DumpOptions): Record<string, string> {
   const settings = {
     timezone: 'UTC',
     bytea_output: 'hex',
     ...(facts.versionNumber >= 140_000 && { client_connection_check_interval: '2000' }),
-    // The owner of a database may have everybody take a role that sees less.
+    // The database owner may have set a default role that can read less.
     ...(facts.superuser && { role: 'none' }),
   }
-  // Its warnings are read by people and by us.
-  // The encoding that a database sets for its applications may lack letters that are in it.
+  // `LC_ALL=C` keeps the warnings in English, because Holdfast parses them. The server encoding is used because the database's default
+  // client encoding may be unable to represent all stored characters.
   return { PGCLIENTENCODING: facts.encoding, ...programEnvironment(connection, settings), PGAPPNAME: applicationName, LC_ALL: 'C' }
 }
 
@@ -41,30 +43,33 @@ export type ArchivePart = Exclude<PartName, 'globals'>
 
 const CONTENTS: Record<ArchivePart, string[]> = { database: [], schema: ['--schema-only'], data: ['--data-only'], plain: [] }
 
-/** An archive, whatever the part is stored as: only archives can be measured on their way. zstd compresses them afterwards, and better. */
+/**
+ * Always dumps an uncompressed custom-format archive, because only archives can be measured while streaming. zstd compresses the result
+ * later, with a better ratio.
+ */
 export function archiveCommand(part: ArchivePart, options: DumpOptions, selection?: Selection): Command {
   const args = ['--format=custom', '--compress=0', ...CONTENTS[part], ...common(options, selection)]
   return { program: join(options.config.binDir, 'pg_dump'), args, env: dumpEnvironment(options) }
 }
 
-/** The rows of one table as pg_dump would write them, had it the columns in this order. */
+/** Prints the rows of a table in pg_dump's text format, with the given column order. */
 export function rowsCommand(table: string, columns: string, { config, connection }: DumpOptions): Command {
   const same = { timezone: 'UTC', bytea_output: 'hex', extra_float_digits: '3', IntervalStyle: 'postgres' }
   const args = ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', '-c', `copy (select ${columns} from only ${table}) to stdout`]
   return { program: join(config.binDir, 'psql'), args, env: psqlEnvironment(connection, same) }
 }
 
-/** Makes a script of an archive, the same that pg_dump would write. */
+/** Converts an archive to the SQL script that pg_dump would have written. */
 export const scriptCommand = ({ config }: DumpOptions): Command => ({ program: join(config.binDir, 'pg_restore'), args: ['--file=-'] })
 
-/** Several tables at once into files of a new folder. */
+/** Dumps several tables in parallel into a new folder. */
 export function directoryCommand(folder: string, options: DumpOptions): Command {
   const args = ['--format=directory', '--compress=0', `--jobs=${options.config.jobs}`, '--no-sync', `--file=${folder}`, ...common(options)]
   return { program: join(options.config.binDir, 'pg_dump'), args, env: dumpEnvironment(options) }
 }
 
 function common({ config, facts, snapshot, lockWaitMs }: DumpOptions, selection: Selection = config): string[] {
-  // The rows of unlogged tables are not on a replica.
+  // A standby has no rows of unlogged tables.
   const unlogged = facts.replica ? ['--no-unlogged-table-data'] : []
   return [
     ...(snapshot === undefined ? [] : [`--snapshot=${snapshot}`]),

@@ -1,8 +1,9 @@
-/** What a source of this driver is configured with. */
+/** Configuration of a postgres-logical source. */
 import { z } from 'zod'
 import { schedulesOf } from '../../config/schema/every-source.ts'
 import { postgresSource } from '../postgres-common/config.ts'
 
+/** Schema of a source with `driver: postgres-logical`. */
 export const logicalSource = z.strictObject({
   driver: z.literal('postgres-logical'),
   ...postgresSource,
@@ -23,4 +24,5 @@ export const logicalSource = z.strictObject({
   jobs: z.number().int().min(1).max(32).default(2).describe('how many jobs a directory dump and a restore use'),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
 })
+/** A parsed postgres-logical source, with defaults applied. */
 export type LogicalSourceConfig = z.infer<typeof logicalSource>

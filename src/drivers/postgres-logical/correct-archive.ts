@@ -1,10 +1,12 @@
-/** Statements of an archive changed where it lies. */
 import { open } from 'node:fs/promises'
 import { type Correct, type Entry, readHead, UnknownArchive } from './archive-head.ts'
 
 const CHUNK = 1024 * 1024
 
-/** Gives the table of contents; undefined for an archive of a format that is not read, which stays as it is. */
+/**
+ * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is unsupported or the TOC is
+ * truncated.
+ */
 export async function correctArchive(path: string, correct: Correct): Promise<readonly Entry[] | undefined> {
   const file = await open(path, 'r+')
   try {

@@ -1,6 +1,8 @@
 /**
- * An archive cut into objects: large tables have objects of their own, small ones share some. So one table can be read without
- * the others, and what has not changed since an earlier recovery point need not be stored again.
+ * Splits a pg_dump archive into repository objects and reassembles it.
+ *
+ * Large tables get their own objects, and small tables share objects. A single table can then be read alone, and unchanged objects are
+ * reused from an earlier recovery point.
  */
 import { closeSync, openSync, readdirSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
@@ -8,41 +10,41 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Block } from '../../core/records.ts'
 import type { Parts } from './archive.ts'
 
-/** In bytes. */
+/** Size thresholds in bytes. */
 export interface CutSizes {
-  /** Of a table that has objects of its own. */
+  /** Minimum size of a table that gets its own objects. */
   own: number
-  /** Of an object. */
+  /** Maximum size of one object of such a table. */
   object: number
 }
 export const CUT_SIZES: CutSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
-/** An object of the archive that lies in a file, to be stored and removed. */
+/** A piece of the archive in a temporary file, which is deleted after it is stored. */
 export interface Piece {
   file: string
-  /** What it is: the archive as a whole where that is small, its table of contents, or data. */
+  /** `archive` is an entire small archive, `contents` is the TOC, and `data` is table or large object data. */
   holds: 'archive' | 'contents' | 'data'
   bytes: number
   blake3: string
   blocks: Block[]
 }
 
-/** So many files wait to be stored at most; pg_dump waits then. */
+/** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
 const WAITING = 4
 
 export interface Cutter extends Parts {
-  /** Once all is read. */
+  /** Writes the remaining pieces. Call it at the end of the archive. */
   finish(): void
 }
 
 export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: Piece) => void): Cutter {
   let count = 0
   let contents: Buffer[] = []
-  /** Small tables, until they fill an object. */
+  /** Small tables, buffered until they fill an object. */
   let small: { block: Required<Block>; chunks: Buffer[] }[] = []
   let smallBytes = 0
   let block = { kind: 0, id: 0 }
-  /** What is read of this table and in no file yet. */
+  /** Data of the current table that is not written to a file yet. */
   let pending: Buffer[] = []
   let pendingBytes = 0
   let open: OpenPiece | undefined
@@ -64,7 +66,7 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
     small = []
     smallBytes = 0
   }
-  /** The first object of a table says which it is; those after it go on. */
+  /** Only the first object of a table records its block kind and id. Later objects are continuations. */
   const closeLarge = (): void => {
     if (!open) return
     onPiece(open.close('data', [{ ...(hasObjects ? {} : block), bytes: open.bytes }]))
@@ -72,7 +74,7 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
     open = undefined
   }
   const writeLarge = (bytes: Buffer): void => {
-    // At exact places: rows that have not changed make the same objects again.
+    // Split at fixed offsets, so that unchanged rows produce identical objects.
     for (let at = 0; at < bytes.length; ) {
       open ??= openPiece(folder, count++)
       const to = Math.min(bytes.length, at + sizes.object - open.bytes)
@@ -106,12 +108,12 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
       smallBytes += pendingBytes
       pending = []
       pendingBytes = 0
-      // Ends mostly at the same tables, also where others before them have grown.
+      // Choosing boundaries by entry id keeps most of them stable when earlier tables grow.
       if (smallBytes >= 4 * sizes.own || (smallBytes >= sizes.own && block.id % 4 === 0)) flushSmall()
     },
     finish() {
       if (count === 0) {
-        // As pg_dump wrote it.
+        // No piece was written, so the archive is small. Store it as one object in pg_dump's layout.
         write('archive', [...contents, ...small.flatMap(({ block: one, chunks }) => [blockHead(one), ...chunks])])
         return
       }
@@ -122,7 +124,7 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
   }
 }
 
-/** What stands before the data of an entry: its kind, and its id as a sign and four bytes. */
+/** Encodes the header of a data block: one byte for the kind, then the entry id as a sign byte and four bytes. */
 export function blockHead({ kind, id }: { kind: number; id: number }): Buffer {
   const head = Buffer.alloc(BLOCK_HEAD_BYTES)
   head[0] = kind

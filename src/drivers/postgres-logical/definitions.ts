@@ -1,18 +1,17 @@
-/** What the table of contents of an archive says of a database beside its rows: definitions as one digest, and sequences. */
 import { createHash } from 'node:crypto'
 import { sameArrays } from '../postgres-common/schema-hash.ts'
 import type { Entry } from './archive-head.ts'
 
 export interface Definitions {
-  /** SHA-256, the same after a dump and a restore; empty where the archive has rows only. */
+  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
-  /** As older recovery points have it: with CHECK constraints where pg_dump prints them. */
+  /** The hash as older recovery points recorded it, with CHECK constraints left where pg_dump prints them. */
   formerSchema: string
-  /** Where each stands, by its name in SQL. */
+  /** Sequence state by SQL name. */
   sequences: Record<string, { last: string; called: boolean }>
-  /** By how much each moves: part of its definition. */
+  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
   increments: Record<string, string>
-  /** Tables that inherit, by their names in SQL: a restore may put the columns of their parents first. */
+  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
   heirs: string[]
 }
 
@@ -39,7 +38,10 @@ function schemaOf(definitions: readonly Definition[]): string {
 const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
 const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
 
-/** A check that old rows violate comes back NOT VALID, and pg_dump then prints it after its table instead of inside. */
+/**
+ * Splits CHECK constraints into separate definitions. A constraint that existing rows violate is restored as NOT VALID, and pg_dump then
+ * prints it after its table instead of inside it.
+ */
 function withChecksApart(definition: Definition): Definition[] {
   const { kind, sql } = definition
   const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
@@ -66,7 +68,7 @@ const NOT_DEFINED = new Set([
   'BLOB METADATA',
 ])
 
-/** Of the database itself, its name may be another one; large objects are data. */
+/** Excludes the database itself, which may be restored under another name, and large objects, which count as data. */
 function isDefinition({ kind, name }: Entry): boolean {
   return !NOT_DEFINED.has(kind) && !/^DATABASE( PROPERTIES)?$/.test(kind) && !(ABOUT.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
 }
@@ -75,7 +77,7 @@ const ABOUT = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
 const HEIR = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
 
 function normalised(sql: string, anyOrder: boolean): string {
-  // A foreign key that the rows break comes back NOT VALID.
+  // A foreign key that existing rows violate is restored as NOT VALID.
   const lines = sql.split('\n').map((line) => sameArrays(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
   if (anyOrder)
     return lines
@@ -106,5 +108,5 @@ function incrementsOf(entries: readonly Entry[]): Definitions['increments'] {
   )
 }
 
-/** By itself, or for an identity column. */
+/** Matches a standalone sequence or the sequence of an identity column. */
 const MADE = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

@@ -1,4 +1,3 @@
-/** One file that may be a dump: which kind it is, whether it is whole, and what is in it. All of it is read. */
 import { createReadStream } from 'node:fs'
 import { open } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -12,7 +11,7 @@ import type { DriverContext } from '../driver.ts'
 import type { ReadySource } from './programs.ts'
 import { readScript, type Script } from './script.ts'
 
-/** Why a file becomes no point; `broken` where it was meant as a dump. */
+/** The reason why a file cannot be imported. `broken` is true if the file is a dump, but damaged. */
 export class NoDump extends Error {
   readonly broken: boolean
 
@@ -23,10 +22,10 @@ export class NoDump extends Error {
 }
 
 export interface Dump {
-  /** The part of a point that it becomes. */
+  /** The artifact role that the file is stored under. */
   role: 'database' | 'plain'
   gzip: boolean
-  /** What an archive says of itself. */
+  /** Database name and creation time from the archive header. Not set for a script. */
   database?: string
   recorded?: string
 }
@@ -34,11 +33,14 @@ export interface Dump {
 export interface Inspected {
   dump: Dump
   script: Script
-  /** BLAKE3 of its plain bytes: the same whether it was compressed or not. */
+  /** BLAKE3 of the file's content after gunzip, so that it is the same with and without compression. */
   origin: string
 }
 
-/** Throws NoDump, or what a program said of it. What has one of the `known` digests is not looked at further. */
+/**
+ * Identifies and validates a dump file. Returns `known` without validating if its digest is in `known`. Throws `NotImportableError`, or the
+ * error of gzip or pg_restore.
+ */
 export async function inspect(
   { binDir }: Pick<ReadySource, 'binDir'>,
   file: string,
@@ -70,7 +72,7 @@ async function beginningOf(file: string): Promise<Buffer> {
   }
 }
 
-/** What would be in the point, as a stream; whoever reads it stops it, too. */
+/** Opens the file's content as a stream, decompressing gzip. The caller must call `stop`. */
 export function plainBytes(file: string, { gzip }: Dump, signal: AbortSignal): { stream: Readable; stop(): Promise<void> } {
   if (!gzip) {
     const stream = createReadStream(file, { highWaterMark: 1024 * 1024 })
@@ -108,7 +110,7 @@ function digesting(stream: Readable, { onProgress, signal }: DriverContext): { s
   return { stream: through(), origin: () => hasher.digest('hex') }
 }
 
-/** As SQL it passes through pg_restore whole: a block that is cut or altered ends it. */
+/** Converts the entire archive to SQL with pg_restore, which fails on a truncated or malformed block. */
 async function readArchive(binDir: string, file: string, signal: AbortSignal): Promise<{ dump: Dump; script: Script }> {
   const pgRestore = (...args: string[]): Command => ({
     program: join(binDir, 'pg_restore'),
@@ -131,7 +133,7 @@ async function readArchive(binDir: string, file: string, signal: AbortSignal): P
   }
 }
 
-/** Into an empty database, and into no other: a script that connects elsewhere would write there. */
+/** Accepts only a complete dump that fills one empty database. A script with `\connect` could write to another database. */
 function requireFit(script: Script): void {
   const { begins, complete, cluster, createDatabase, command, drops, tables, filled, missingSchemas } = script
   if (cluster) throw new NoDump('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')

@@ -1,4 +1,4 @@
-/** One pg_dump of a capture: stored as a part, and measured on its way. */
+/** Builds and runs the pg_dump commands of a backup, storing and measuring the output of each. */
 import { readdir, rm, statfs } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -19,11 +19,11 @@ import { warningsIn } from './warnings.ts'
 
 export interface Dumping {
   options: DumpOptions
-  /** Exists; for what is measured, and for the files of the directory format. */
+  /** An existing folder for statistics files, archive pieces and directory-format dumps. */
   folder: string
   sink: ArtifactSink
   context: DriverContext
-  /** What the base has need not be stored again. */
+  /** Objects of the base recovery point that need not be uploaded again. */
   stored: StoredPieces
   onWarning(warning: string): void
 }
@@ -34,20 +34,21 @@ export interface Dumped {
 }
 
 export interface Dump {
-  /** The tables whose rows it reads, by their oids, once it has locked them all. It waits then. */
+  /** Resolves to the OIDs of the dumped tables once pg_dump has locked them all. Nothing is stored until `goOn` is called. */
   locked(): Promise<readonly number[]>
-  /** Has it stored, or ended. */
+  /** Lets the dump be stored if `wanted` is true, and aborts it otherwise. */
   goOn(wanted: boolean): Promise<void>
   finished: Promise<Dumped>
 }
 
+/** Describes one pg_dump run and the artifact that stores its output. */
 export interface Part {
   part: string
   role: string
   required: boolean
   contents: ArchivePart
   selection?: Selection
-  /** Stored as SQL. */
+  /** If true, the part is stored as an SQL script instead of an archive. */
   script?: boolean
 }
 
@@ -76,7 +77,10 @@ export function startDump(dumping: Dumping, { contents, selection, script, ...pa
   return { finished: store(), locked: () => contentsBegun(file, context.signal), goOn: (wanted) => answer(file, wanted) }
 }
 
-/** pg_dump's parallel format needs files: each is stored under its own name, from which `pg_restore -Fd` works again. */
+/**
+ * Starts a parallel dump in the directory format, which needs local disk space. Each file is stored under its own name, so that `pg_restore
+ * -Fd` can read the downloaded folder.
+ */
 export function startDirectory(dumping: Dumping): Dump {
   const { options, context } = dumping
   const folder = join(dumping.folder, 'dump')
@@ -95,7 +99,7 @@ export function startDirectory(dumping: Dumping): Dump {
     return { artifacts: await storeFiles(dumping, folder), measured: await measuredIn(file) }
   }
   const locked = async () => {
-    // The first file with rows is made when every table is locked.
+    // pg_dump creates the first data file only after it has locked every table.
     const begun = async () => ended || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
     await until(begun, { timeoutMs: 24 * 3_600_000, everyMs: 20, what: 'pg_dump to begin with rows', signal: context.signal })
     const tables = await lockedBy(options)

@@ -1,4 +1,4 @@
-/** What a server says of a database, as far as a dump, a restore and their records need it. */
+/** Reads the database properties that a dump and a restore need, and converts them to and from the manifest. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Client } from '../postgres-common/connect.ts'
@@ -11,17 +11,17 @@ export interface DatabaseFacts {
   encoding: string
   collate: string
   ctype: string
-  /** Who compares strings: `c` the system's library, `i` ICU, `b` PostgreSQL itself. */
+  /** Locale provider: `c` for libc, `i` for ICU, `b` for builtin. */
   provider: string
-  /** Of ICU, or of PostgreSQL itself. */
+  /** Locale of the ICU or builtin provider. */
   icuLocale: string | null
   icuRules?: string | null
   /** The search path that is set on the database, if any. */
   searchPath?: string | null
-  /** Version of the library that sorts text: another one may read indexes in another order. */
+  /** Version of the collation library. A different version may sort text differently and so invalidate indexes. */
   collationVersion: string | null
   bytes: number
-  /** The role that initdb made; objects of the system belong to it. */
+  /** The superuser that initdb created, which owns the system objects. */
   bootstrapRole: string
   superuser: boolean
   replica: boolean
@@ -33,7 +33,7 @@ export interface DatabaseFacts {
   extensions: Record<string, string>
 }
 
-/** One look; no more rights needed than to connect. */
+/** Reads the properties of the current database in one query. Needs only the CONNECT privilege. */
 export async function factsOf(client: Client): Promise<DatabaseFacts> {
   const { rows } = await client.query<DatabaseFacts>(
     `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
@@ -52,7 +52,7 @@ export async function factsOf(client: Client): Promise<DatabaseFacts> {
   return rows[0] as DatabaseFacts
 }
 
-/** The part of the facts that a restore reads from the manifest again. */
+/** The database properties that the manifest records for a restore. */
 export type RecordedDatabase = Pick<
   DatabaseFacts,
   | 'name'
@@ -69,7 +69,7 @@ export type RecordedDatabase = Pick<
   | 'roles'
 >
 
-/** Stands in the manifest's consistency, beside the selection that was dumped. */
+/** The fields that this driver adds to the manifest's `consistency`. */
 export interface RecordedSource {
   database: RecordedDatabase
   selection: Selection
@@ -93,7 +93,11 @@ export function recorded(facts: DatabaseFacts): RecordedDatabase {
   }
 }
 
-/** The database and selection of a point; throws INTEGRITY where the manifest does not say. */
+/**
+ * Returns the database properties and table selection of a recovery point.
+ *
+ * @throws INTEGRITY if the manifest lacks them.
+ */
 export function recordedIn(manifest: Manifest): RecordedSource {
   const { database, selection } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
@@ -102,17 +106,18 @@ export function recordedIn(manifest: Manifest): RecordedSource {
   return { database, selection }
 }
 
-/** An empty database with the source's encoding and order of strings, on a server of that version. */
+/** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */
 export function createDatabaseSql(name: string, database: RecordedDatabase, versionNumber: number): string {
   const { encoding, collate, ctype, provider, icuLocale, icuRules } = database
   const libc = `create database ${identifier(name)} template template0 encoding ${literal(encoding)} lc_collate ${literal(collate)} lc_ctype ${literal(ctype)}`
   if (versionNumber < 150_000) return libc
-  // Left out, it would be that of the server's first databases.
+  // Always name the provider, or the database would inherit it from template0.
   if (provider === 'c') return `${libc} locale_provider libc`
   if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${literal(icuLocale ?? 'C')}`
   return `${libc} locale_provider icu icu_locale ${literal(icuLocale ?? '')}${icuRules ? ` icu_rules ${literal(icuRules)}` : ''}`
 }
 
+/** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
 export function literal(value: string): string {
   return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
 }

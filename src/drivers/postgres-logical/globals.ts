@@ -1,11 +1,13 @@
-/** Roles of a source, made in a scratch instance or on another server: what is there already stays as it is. */
 import { join } from 'node:path'
 import type { Artifact } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { ArtifactSource } from '../driver.ts'
 import { psqlEnvironment } from '../postgres-common/session.ts'
 
-/** A tablespace is a folder of the machine: a scratch instance on the same one would reach into the live one's. */
+/**
+ * Matches tablespace statements. A tablespace is a folder, so a scratch instance on the source's machine could write into the live
+ * tablespace.
+ */
 const TABLESPACE =
   /^(CREATE TABLESPACE|ALTER TABLESPACE|COMMENT ON TABLESPACE|SECURITY LABEL .*ON TABLESPACE|(GRANT|REVOKE) .* ON TABLESPACE) /
 
@@ -16,14 +18,14 @@ export interface GlobalsOptions {
   source: ArtifactSource
   connection: string
   binDir: string
-  /** Roles that stay exactly as they are: on a live server the passwords and rights of today are the right ones. */
+  /** Roles to leave unchanged. On a live server the current passwords and privileges must be kept. */
   keep: ReadonlySet<string>
-  /** Makes them as well, within the data directory. */
+  /** If true, also creates the tablespaces, inside the data directory. */
   tablespaces: boolean
   signal: AbortSignal
 }
 
-/** Runs the globals of the point; gives a warning for each statement that failed. A role that is there already is no failure. */
+/** Runs the globals script of a recovery point and returns a warning for each failed statement. An existing role is not a failure. */
 export async function restoreGlobals(options: GlobalsOptions): Promise<string[]> {
   const chunks: Buffer[] = []
   for await (const chunk of await options.source.read(options.artifact)) chunks.push(chunk as Buffer)
@@ -33,7 +35,7 @@ export async function restoreGlobals(options: GlobalsOptions): Promise<string[]>
     .filter((line) => (options.tablespaces || !TABLESPACE.test(line)) && !aboutKept(line, options.keep))
     .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runGlobals(options, lines)
-  // Who granted a membership may have another name here, or no right to.
+  // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
   const again = failed.filter(({ line }) => GRANTED_BY.test(line)).map(({ line }) => line.replace(GRANTED_BY, ';'))
   const left = [...failed.filter(({ line }) => !GRANTED_BY.test(line)), ...(again.length > 0 ? await runGlobals(options, again) : [])]
   return left.map(
@@ -62,7 +64,7 @@ const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
 const ABOUT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
 const MEMBER = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
 
-/** Whether a statement changes only roles that are kept as they are. */
+/** Returns true if the statement affects only roles in `keep`. */
 function aboutKept(line: string, keep: ReadonlySet<string>): boolean {
   const named = (ABOUT.exec(line) ?? MEMBER.exec(line))?.slice(1)
   return named?.every((role) => keep.has(role.startsWith('"') ? role.slice(1, -1).replaceAll('""', '"') : role)) ?? false

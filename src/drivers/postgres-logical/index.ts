@@ -1,4 +1,4 @@
-/** A database by pg_dump: every part in one snapshot, restored into a private instance, compared table by table. */
+/** Driver that backs up a PostgreSQL database with pg_dump from one snapshot, and verifies a restore table by table. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
@@ -14,11 +14,11 @@ import { restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
 
 export interface LogicalTuning {
-  /** Of the source: two with the same settings may be backed up in the same second. */
+  /** Name of the source. It distinguishes sources with identical settings that are backed up in the same second. */
   name?: string
-  /** How long a table that somebody has locked is waited for; 60 s by default. */
+  /** How long to wait for a locked table. Defaults to 60 seconds. */
   lockWaitMs?: number
-  /** Of the objects that a dump is stored in. */
+  /** Overrides the default sizes for splitting a dump into objects. */
   cutSizes?: CutSizes
 }
 

@@ -1,4 +1,4 @@
-/** pg_restore loads each table by one session, so its other jobs idle while a very large one comes in. Here all sessions load that one. */
+/** Speeds up the load of large tables, with COPY FREEZE or by spreading one table over several sessions. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
@@ -12,15 +12,19 @@ import { sizesByEntry } from './pieces.ts'
 import type { Archive } from './second-pass.ts'
 import { together } from './together.ts'
 
-/** Of the entries to load, the tables that have objects of their own: at most one table for each object. */
+/** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
 export function largeTables(entries: readonly Entry[], data: readonly Artifact[]): Entry[] {
   const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
-  // A table of an extension has rows and unique indexes already: it must not be emptied, and two sessions could wait for each other.
+  // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
+  // them.
   const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
   return entries.filter((entry) => alone.has(entry.id) && created.has(sqlNameOf(entry)))
 }
 
-/** Of those, the ones that fill several objects and are clearly more than one job's share of all rows. */
+/**
+ * Returns the large tables that span several objects and exceed one job's share of the data by 25 %. pg_restore loads each table in one
+ * session, so its other jobs would be idle.
+ */
 export function tablesToSplit(entries: readonly Entry[], data: readonly Artifact[], jobs: number): Entry[] {
   const objects = sizesByEntry(data)
   const bytesOf = ({ id }: Entry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
@@ -32,12 +36,15 @@ interface Loading {
   connection: string
   database: string
   config: { binDir: string }
-  /** For a file of our own. */
+  /** Folder for temporary files. */
   dir: string
   jobs: number
 }
 
-/** False if the server refused a row: the table is empty then, and pg_restore will report why. */
+/**
+ * Loads one table through `jobs` parallel COPY sessions. Returns false if the server rejected a row. The table is then still empty, and the
+ * later pg_restore run reports the reason.
+ */
 export async function loadSideBySide(load: Loading, archive: Archive, entry: Entry, signal: AbortSignal): Promise<boolean> {
   const list = join(load.dir, `large-${entry.id}`)
   await writeFile(list, `${entry.id};\n`)
@@ -48,7 +55,7 @@ export async function loadSideBySide(load: Loading, archive: Archive, entry: Ent
   const failed = new AbortController()
   const sessions: Client[] = []
   const fill = (client: Client) => async () => {
-    // Without `return`: a session that ends must not end the rows of the others.
+    // The iterator has no `return` method, so a session that ends does not close the generator that all sessions share.
     await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(entry.copy)))
   }
   try {
@@ -71,7 +78,7 @@ const NEWLINE = 10
 const BEGIN = ' FROM stdin;\n'
 const END = '\\.\n'
 
-/** Whole rows of the one COPY in a script of pg_restore. Throws if the script ends within them. */
+/** Yields batches of whole rows from the single COPY in a pg_restore script. Throws if the script ends before the end-of-data marker. */
 export async function* rowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
   let hasBegun = false
   for await (let lines of wholeLines(script, batchBytes)) {

@@ -1,4 +1,4 @@
-/** A restore in the place of a live database: beside it on the same server, compared, then swapped by name. */
+/** Restores a database in place: loads a staging database on the same server, verifies it, then swaps the database names. */
 import { mkdir, rm, statfs } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -25,9 +25,13 @@ import { swapNames } from './swap.ts'
 import { contentAssertions } from './verify.ts'
 import { lackingIn } from './views.ts'
 
-/** What another driver does to the database beside, once it was compared and before it is swapped in. */
+/** Hook with which another driver modifies the staging database, after it is verified and before the swap. */
 export type Finish = (connection: string, manifest: Manifest, choice: RestoreChoice) => Promise<void>
 
+/**
+ * Creates the in-place restore steps for the database of `connection`. The connection must be a superuser's, to the primary. The replaced
+ * database is kept under another name.
+ */
 export function createLive(config: LogicalSourceConfig, connection: string, finish: Finish = async () => {}): LiveRestore {
   return {
     fingerprint: () => fingerprintOf(connection),
@@ -38,7 +42,7 @@ export function createLive(config: LogicalSourceConfig, connection: string, fini
         await requireServerSpace(client, recordedIn(manifest).database.bytes)
       })
       await requireWorkerSpace(config, manifest)
-      // Last: its refusal prints a command, which has to work.
+      // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
       await requireDatabase(connection, manifest, confirm)
     },
     restoreAside: (context, manifest, source, place) =>
@@ -51,7 +55,7 @@ export function createLive(config: LogicalSourceConfig, connection: string, fini
   }
 }
 
-/** Which database of which server this is, beyond doubt: `<system identifier>/<database>/<oid>`. */
+/** Returns `<system identifier>/<database>/<oid>`, which uniquely identifies the database. */
 export async function fingerprintOf(connection: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ fingerprint: string }>(
@@ -61,7 +65,12 @@ export async function fingerprintOf(connection: string): Promise<string> {
   })
 }
 
-/** Throws CONFIRM_MISMATCH, with the command that is right. A restore of parts leaves replication and extensions alone. */
+/**
+ * Checks that `confirm` is the fingerprint of the live database. Pass `isWhole: false` for a partial restore, which does not affect
+ * replication or extensions.
+ *
+ * @throws CONFIRM_MISMATCH if it is not. The error has the correct command and describes the effects of the restore.
+ */
 export async function requireDatabase(connection: string, manifest: Manifest, confirm: string, { isWhole = true } = {}): Promise<void> {
   const target = `the live database ${describeConnection(connection)} has`
   const effects = isWhole ? ['it loses all writes since the backup', ...(await withClient(connection, {}, replicationEffects))] : []
@@ -70,7 +79,7 @@ export async function requireDatabase(connection: string, manifest: Manifest, co
   requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(connection), target, meaning })
 }
 
-/** In the place of the whole, a selection would be the loss of the rest. */
+/** Rejects partial backups, because replacing the database with one would lose all other data. */
 function requireWhole(manifest: Manifest): void {
   const { schemas, tables, excludeTables } = recordedIn(manifest).selection
   const rows =
@@ -142,7 +151,8 @@ async function restoreAside(
       made = await oidOf(server, database)
       await withClient(server, {}, async (client) => {
         await copyTablespace(client, name, database)
-        // The second pass and materialized views need it. The other settings could stop the load, and come afterwards.
+        // Retried statements and materialized views need the search path. Other settings could break the load, so they are copied
+        // afterwards.
         await copySettings(client, name, database, 'search_path')
       })
     }
@@ -161,7 +171,7 @@ async function restoreAside(
       ),
     }
   } catch (error) {
-    // The live database was not touched: what was made beside it goes, but never what a later try made under the same name.
+    // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same name.
     if (made !== undefined && made === (await oidOf(server, database)))
       await withClient(server, {}, (client) => dropDatabase(client, database))
     throw orCancelled(error, context.signal, `the restore into ${database}`, database)
@@ -187,7 +197,8 @@ async function requireEqual(
   { connection, database, lacking }: { connection: string; database: string; lacking: readonly string[] },
 ): Promise<void> {
   const assertions = await contentAssertions(config, context, manifest, { kind: 'live', dir: '', connection, database }, 'full')
-  // Definitions have one digest for all. It may differ where the server took each of them, but for what the result will name.
+  // All definitions share one hash. Accept a mismatch only if no object is missing and there is a known cause: omitted pg_cron or a NOT
+  // VALID constraint.
   const isComplete = !lacking.some((warning) => MISSING.test(warning))
   const mayDiffer = isComplete && (hasCron(manifest) || lacking.some((warning) => NOT_VALID.test(warning)))
   const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
@@ -248,7 +259,7 @@ function madeAgain(database: string): HoldfastError {
   })
 }
 
-/** A swap that happened has given another name to the very database that was confirmed. */
+/** Detects a swap by an earlier attempt. Returns the new name of the confirmed database if it has already been renamed. */
 async function keptUnder(connection: string, maintenance: string, confirm: string, name: string): Promise<string | undefined> {
   return withClient(connection, { database: maintenance }, async (client) => {
     const { rows } = await client.query<{ kept: string }>(
@@ -260,7 +271,7 @@ async function keptUnder(connection: string, maintenance: string, confirm: strin
   })
 }
 
-/** The live database's name, and another to connect to while it is renamed. */
+/** Returns the name of the live database, and a maintenance database to connect to during the rename. */
 async function liveDatabase(connection: string): Promise<{ name: string; maintenance: string }> {
   const name = await withClient(
     connection,

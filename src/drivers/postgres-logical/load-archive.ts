@@ -1,4 +1,4 @@
-/** The runs of pg_restore that fill a database from an archive on this machine: definitions, rows, then indexes and constraints. */
+/** Runs pg_restore on a local archive, section by section, with parallel jobs and optionally for selected tables only. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -24,34 +24,34 @@ import { type Archive, MISSING_ROWS, makeAgain, missing, NOT_VALID } from './sec
 export interface ArchiveLoad {
   config: ReadySource
   manifest: Manifest
-  /** Of a superuser, to any database of the server. */
+  /** A superuser connection to any database of the server. */
   connection: string
-  /** Name of the database to make. */
+  /** Name of the database to create. */
   database: string
   /** An existing folder for the dump's files, removed by the caller. */
   dir: string
   jobs: number
-  /** A copy to look at: it logs in to no other server. */
+  /** True for an isolated instance, which ignores tablespaces and must not connect to other servers. */
   quarantined?: boolean
-  /** Only their rows, by names as `schema.table`; all definitions come back nevertheless. */
+  /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[] | undefined
-  /** Entries that are not restored. */
+  /** Returns true for entries to skip. */
   leaveOut?: (entry: Entry) => boolean
 }
 
 export interface LocalArchive extends Archive, Freezable {
-  /** What pg_restore is given: the file, or the folder. */
+  /** The file or folder to pass to pg_restore. */
   path: string
 }
 
 interface Pass {
-  /** One at a time: what the second pass brings back has to be there before the next section. */
+  /** Sections are restored one at a time, because retried objects must exist before the next section starts. */
   section?: Section
-  /** All of them by default. */
+  /** Defaults to all entries. */
   entries?: readonly Entry[] | undefined
-  /** The archive creates the database, too. */
+  /** If true, pg_restore also creates the database. */
   creates?: boolean | undefined
-  /** Foreign keys are there already, and the rows that they refer to are not. */
+  /** Disables triggers, for when foreign keys already exist but the referenced rows do not. */
   unchecked?: boolean | undefined
   /** Rows to load with COPY FREEZE. */
   frozen?: readonly Entry[]
@@ -60,8 +60,8 @@ interface Pass {
 export const NO_TRIGGERS = { session_replication_role: 'replica' }
 
 /**
- * Restores what takes long with several jobs, the rest with one, and tries again what that one was refused. Gives a warning for
- * each object that is not as it was.
+ * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
+ * warning for each object that is missing or NOT VALID.
  */
 export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
   const { section, creates, unchecked, frozen = [] } = pass
@@ -102,14 +102,14 @@ async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Ru
   }
 }
 
-/** Meanwhile the archive sets the search path of the database, in place of the empty one. */
+/** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */
 async function withDatabasePath<T>({ head, entries }: Archive, restore: () => Promise<T>): Promise<T> {
   const write = (text = '') => correctArchive(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
   return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
 }
 
-/** Rows, indexes and constraints, once the tables are there. */
+/** Restores rows, indexes and constraints. The tables must already exist. */
 export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
   if (!load.tables) return restoreRows(load, archive, archive.entries, signal)
   const tables = tablesCalled(archive.entries, load.tables, load.manifest)
@@ -122,7 +122,7 @@ export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, 
       object: load.manifest.id,
       next: 'correct what the message names, or restore another recovery point',
     })
-  // A foreign key or a check may need the rows of other tables. A copy-back validates them, where those rows are.
+  // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
   return warnings.filter((warning) => !NOT_VALID.test(warning))
 }
 
@@ -137,7 +137,7 @@ async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: rea
   ]
 }
 
-/** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: it gets its keys while it is empty. */
+/** Creates keys before loading rows, because before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key. */
 async function restoreKeysFirst(
   load: ArchiveLoad,
   archive: LocalArchive,
@@ -152,10 +152,10 @@ async function restoreKeysFirst(
   ]
 }
 
-/** Settings of the session win over those of roles and databases, which were for the source's programs. */
+/** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
 export function loadEnvironment(load: ArchiveLoad, more: Record<string, string> = {}): Record<string, string> {
   return programEnvironment(withDatabase(load.connection, load.database), {
-    // A job waits idle while another one builds a key. Older servers refuse the name.
+    // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
     ...(Number.parseInt(load.manifest.versions['postgresql'] ?? '', 10) >= 14 && { idle_session_timeout: '0' }),
     default_transaction_read_only: 'off',
     lc_messages: 'C',

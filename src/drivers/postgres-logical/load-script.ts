@@ -1,6 +1,8 @@
 /**
- * Fills a database from an SQL script. psql stops at each error, and a new one goes on after it: one that went on by itself would
- * run the rows of a refused COPY as SQL. What was refused gets the same second pass as in an archive, section by section.
+ * Loads a database from an SQL script, and retries rejected statements at the end of each section.
+ *
+ * psql stops at each error, and a new psql process resumes after the failed statement. If psql continued by itself, it would run the rows
+ * of a rejected COPY as SQL.
  */
 import { createReadStream } from 'node:fs'
 import { writeFile } from 'node:fs/promises'
@@ -16,7 +18,7 @@ import { type Reload, reloadRows } from './reload-rows.ts'
 import { ScriptCursor, sectionStarts } from './script-cursor.ts'
 import { type Definition, makeAgain } from './second-pass.ts'
 
-/** Bytes of the script, and the lines to run before them. */
+/** A byte range of the script, and the session settings to apply first. */
 interface Stretch {
   settings: string[]
   start: number
@@ -24,14 +26,18 @@ interface Stretch {
 }
 
 interface Failure {
-  /** In the stretch, where the statement or its rows end. */
+  /** The line, relative to the range, where the statement or its rows end. */
   line: number
   error: string
 }
 
 type RunStretch = (stretch: Stretch) => Promise<Failure | undefined>
 
-/** Gives a warning for each object that is not as it was. Throws PROCESS_FAILED if an INSERT or a large object is refused. */
+/**
+ * Loads the script, and returns a warning for each object that is missing or NOT VALID.
+ *
+ * @throws PROCESS_FAILED if the server rejects an INSERT or a large object.
+ */
 export async function loadScript(load: ArchiveLoad, file: string, signal: AbortSignal): Promise<string[]> {
   const run = (stretch: Stretch) => runPsql(load, file, stretch, signal)
   const first = await run({ settings: [], start: 0, end: Infinity })
@@ -64,7 +70,7 @@ interface Refusals {
 
 const settingsAt = (cursor: ScriptCursor, { settings }: Refusals): string[] => cursor.settings().filter((line) => !settings.has(line))
 
-/** Moves the cursor past the statement that failed. */
+/** Advances the cursor past the failed statement and records it for a retry. */
 async function noteFailure(cursor: ScriptCursor, { line, error }: Failure, refusals: Refusals): Promise<void> {
   const last = cursor.line + line
   await cursor.moveUntil(() => cursor.line >= last)
@@ -81,7 +87,7 @@ async function noteFailure(cursor: ScriptCursor, { line, error }: Failure, refus
   else refusals.definitions.push({ error, statement, entry })
 }
 
-/** For what was refused since the last one. */
+/** Retries the statements that were rejected since the previous call. */
 async function secondPass(place: Omit<Reload, 'load'>, { definitions, rows }: Refusals, run: RunStretch): Promise<string[]> {
   const load = async (entry: Entry) => {
     const { settings, ...bytes } = rows.get(entry) as Stretch
@@ -93,7 +99,10 @@ async function secondPass(place: Omit<Reload, 'load'>, { definitions, rows }: Re
   return warnings
 }
 
-/** A setting of another version, nothing but a note of the server, or the schema that each new database has. */
+/**
+ * Failures to ignore: a setting from another version, a statement that only set `pg_attver`, and creation of the `public` schema, which
+ * always exists.
+ */
 const NEEDLESS = /^(?:SET \w+ = .*|CREATE SCHEMA public;|)$/
 /** psql's exit code for an error in a script. */
 const STOPPED = 3
@@ -122,7 +131,7 @@ async function runPsql(load: ArchiveLoad, file: string, { settings, start, end }
 
 function failureIn(stderr: string): Failure {
   const [first, other] = stderr.matchAll(FAILED)
-  // A warning before the error may quote a row that reads like an error in another line.
+  // An earlier warning may quote a row that looks like an error message, so accept only an unambiguous match.
   const certain = first?.index === 0 || !other ? first : undefined
   const { line, error = stderr.trim().slice(-2000) } = certain?.groups ?? {}
   if (line === undefined || TROUBLE.test(error)) throw cannotLoad(error, TROUBLE.test(error))

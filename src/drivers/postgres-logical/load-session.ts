@@ -1,4 +1,3 @@
-/** Holdfast's own sessions in a database that is being restored. */
 import { HoldfastError } from '../../core/errors.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../postgres-common/session.ts'
@@ -11,8 +10,11 @@ export interface Place {
 }
 
 /**
- * The session may write, whatever the restored settings and event triggers say. Callers take a failed statement for a refused
- * object, so a result counts only if the session outlived it: else this throws the abort's reason, or SOURCE_UNREACHABLE.
+ * Runs `use` with a session that can write regardless of restored settings and event triggers.
+ *
+ * Callers treat a failed statement as a rejected object, so the connection is checked afterwards.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection was lost, or the abort reason if the signal was aborted.
  */
 export function withLoadSession<T>(place: Place, use: (client: Client) => Promise<T>): Promise<T> {
   const { connection, database, signal } = place
@@ -33,7 +35,7 @@ async function requireConnected(client: Client, { database, signal }: Place): Pr
   })
 }
 
-/** Not the rows that an extension brought with it. */
+/** SQL `from` clause for the loaded rows of a table. It excludes rows that CREATE EXTENSION inserted. */
 const loadedRows = (entry: Entry): string => `from only ${sqlNameOf(entry)} where xmin not in (select xmin from pg_extension)`
 
 export const isEmpty = async (client: Client, entry: Entry): Promise<boolean> =>

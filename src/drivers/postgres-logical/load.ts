@@ -1,4 +1,4 @@
-/** Loads a recovery point into a server that is ready for it: roles, the database, its contents. */
+/** Loads a recovery point into a running server: creates the roles and the database, downloads the dump and restores it. */
 import { mkdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -21,8 +21,8 @@ export interface Load extends ArchiveLoad {
 }
 
 /**
- * Makes the roles that are missing, and gives what failed; with `keepExisting` those that are there are not even altered. In an
- * instance of its own also the `tablespaces`, which a database may name.
+ * Creates missing roles and returns a warning for each failure. With `keepExisting`, existing roles are not altered. With `tablespaces`,
+ * which is meant for isolated instances, tablespaces are created too, because the database may refer to them.
  */
 export async function loadRoles(
   { config, manifest, source, connection }: Load,
@@ -40,7 +40,7 @@ export async function loadRoles(
       tablespaces,
       keep: new Set(keepExisting ? await rolesOf(connection) : []),
     })
-  // Without globals the owners are known by name only.
+  // Without a globals artifact, only the role names are known.
   await withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ role: string }>(
       'select role from unnest($1::text[]) role where not exists (select from pg_roles where rolname = role)',
@@ -58,8 +58,9 @@ async function rolesOf(connection: string): Promise<string[]> {
 }
 
 /**
- * Makes the database and fills it from the best part that the point has; tells when an empty one stands there. Gives what is
- * lacking in it.
+ * Creates the database and loads it from the best available artifact. Returns warnings about missing or incomplete objects.
+ *
+ * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
 export async function loadDatabase(load: Load, context: DriverContext, onMade: () => Promise<void> = async () => {}): Promise<string[]> {
   if (!makesItself(load)) {
@@ -77,7 +78,7 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
   context.onProgress({ phase: 'restore' })
   return [
     ...(await restorePass(load, archive, { section: 'pre-data', creates: makesItself(load) }, signal)),
-    // No section: large objects are made in another one than they are filled in.
+    // Restore all sections, because large objects are created in one section and filled in another.
     ...(rows ? await restorePass(load, rows, {}, signal) : []),
     ...(await restoreContents(load, archive, signal)),
     ...(load.tables ? [] : await fillViews({ ...load, signal }, rows ? 'all' : archive.views)),
@@ -86,7 +87,7 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
 
 const partOf = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
 
-/** An archive of the whole database holds its name, settings and rights too. */
+/** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
 function makesItself({ manifest, database }: Load): boolean {
   const {
     database: { name },
@@ -95,7 +96,7 @@ function makesItself({ manifest, database }: Load): boolean {
   return name === database && !selection.tables?.length && !usesScript(manifest)
 }
 
-/** Archives are restored in parallel and say what they hold: the script is the last choice for a whole database. */
+/** The script is the last resort, because archives have a TOC and can be restored in parallel. */
 function usesScript(manifest: Manifest): boolean {
   const has = (role: string) => partOf(manifest, role) !== undefined
   return has('plain') && !piecesOf(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
@@ -107,7 +108,7 @@ async function makeDatabase({ manifest, connection, database }: Load): Promise<v
     const { rows } = await client.query<{ version: number }>(`select current_setting('server_version_num')::int as version`)
     await client.query(createDatabaseSql(database, source.database, rows[0]?.version ?? 0))
   })
-  // A dump of chosen tables holds their definitions, not those of the schemas around them.
+  // A dump of selected tables does not create their schemas.
   if (!source.selection.tables?.length) return
   await withClient(connection, { database }, async (client) => {
     for (const schema of schemasOf(Object.keys(manifest.content?.tables ?? {}))) await client.query(`create schema if not exists ${schema}`)
@@ -119,9 +120,9 @@ function schemasOf(tables: string[]): string[] {
 }
 
 interface Fetched {
-  /** `views` are the statements that fill materialized views, for afterwards. */
+  /** `views` holds the REFRESH statements for materialized views, which run last. */
   archive: LocalArchive & { views: string[] }
-  /** Where the archive has definitions only. */
+  /** The data-only archive, if `archive` has only definitions. */
   rows?: LocalArchive
 }
 
@@ -157,7 +158,7 @@ async function fetchFile({ source, dir }: Load, artifact: Artifact, context: Dri
   return file
 }
 
-/** The table of contents first: it says which files hold the chosen tables. */
+/** Downloads the TOC first, because it shows which files hold the selected tables. */
 async function fetchDirectory(load: Load, files: Artifact[], context: DriverContext): Promise<Fetched['archive']> {
   const path = join(load.dir, 'directory')
   await mkdir(path)

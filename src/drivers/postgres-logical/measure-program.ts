@@ -1,14 +1,14 @@
 /**
- * A program: reads an archive of pg_dump and notes what is in it. In a process of its own, since every byte passes through it.
+ * Child process that measures a pg_dump archive. It runs separately because it reads every byte of the dump.
  *
- *     pass FILE            the archive comes on standard input and leaves on standard output; what it held goes into the file.
- *                          Nothing leaves before FILE.answer says that it is wanted
- *     cut FILE FOLDER OWN OBJECT
- *                          the same, but what was read lies in pieces in the folder, each told by a line of JSON; the numbers
- *                          are their sizes
- *     only                 the archive goes nowhere; what it held is printed
- *     folder FILE FOLDER   the archive is a folder
- *     rows                 what comes is the rows of one table, as COPY writes them; their digest is printed
+ * Modes:
+ * - `pass FILE`: copies the archive from stdin to stdout and writes its statistics to FILE. Waits after the TOC until FILE.answer allows it
+ *   to continue.
+ * - `cut FILE FOLDER OWN OBJECT`: like `pass`, but writes pieces to FOLDER and prints one JSON line per piece. OWN and OBJECT are the
+ *   `SplitSizes`.
+ * - `only`: discards the archive and prints its statistics.
+ * - `folder FILE FOLDER`: measures a directory-format dump.
+ * - `rows`: reads the COPY text of one table and prints its row count and digest.
  */
 import { existsSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
@@ -19,7 +19,7 @@ import type { Entry } from './archive-head.ts'
 import { measureFolder } from './archive-folder.ts'
 
 const CHUNK = 256 * 1024
-/** What measured.ts answers. */
+/** The answer that dump-stats.ts writes to let the dump continue. */
 const WANTED = 'wanted'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {
@@ -59,14 +59,14 @@ function main([mode, file = '', folder = '', own = '', object = '']: string[]): 
   else writeAll(Buffer.from(JSON.stringify(found)))
 }
 
-/** pg_dump waits as well meanwhile, with its locks. */
+/** Blocks until the answer file exists. Meanwhile pg_dump blocks on the pipe and keeps its locks. */
 function awaitAnswer(file: string): void {
   const clock = new Int32Array(new SharedArrayBuffer(4))
   while (!existsSync(file)) Atomics.wait(clock, 0, 0, 5)
   if (readFileSync(file, 'utf8') !== WANTED) throw new Error('the archive is not wanted')
 }
 
-/** Whole or not at all, for whoever waits for it. */
+/** Writes through a rename, so that the polling worker never reads a partial file. */
 function note(file: string, found: unknown): void {
   writeFileSync(`${file}.partial`, JSON.stringify(found))
   renameSync(`${file}.partial`, file)
@@ -79,7 +79,8 @@ function writeAll(bytes: Buffer): void {
 try {
   main(process.argv.slice(2))
 } catch (error) {
-  // pg_dump ended then, and whoever speaks in a pipe is blamed.
+  // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the stage that wrote to
+  // stderr.
   if (!(error instanceof CutOff)) process.stderr.write(`${messageOf(error)}\n`)
   process.exitCode = 1
 }

@@ -1,4 +1,4 @@
-/** What pg_dump wrote is the measure of what a database holds: it is read as it passes, and the source is read once. */
+/** Runs measure-program.ts on pg_dump's output, so that a backup gets its content statistics without reading the source twice. */
 import { access, link, readFile, writeFile } from 'node:fs/promises'
 import { extname } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -10,23 +10,23 @@ import { until } from '../../process/wait.ts'
 import type { Measured } from './archive.ts'
 import { CUT_SIZES, type CutSizes } from './cut.ts'
 
-/** Stands in the manifest: digests that were made in another way cannot be compared. */
+/** Identifies the digest method in the manifest. Digests from different methods cannot be compared. */
 const MEASURE = 'copy-1'
 
 const PROGRAM = fileURLToPath(new URL(`./measure-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
 const programOf = (...order: string[]): Command => nodeCommand(PROGRAM, order)
 
-/** To be placed behind a pg_dump that writes an archive; `file` is where it leaves what it finds. */
+/** Returns a pipeline stage that passes an archive through and writes its statistics to `file`. */
 export const measuring = (file: string): Command => programOf('pass', file)
 
-/** The same, but what passes is cut into pieces, which lie in the folder; each is told by a line on standard output. */
+/** Like `measureStage`, but splits the archive into pieces in `folder` and prints one JSON line per piece. */
 export const cutting = (file: string, folder: string, sizes: CutSizes = CUT_SIZES): Command =>
   programOf('cut', file, folder, String(sizes.own), String(sizes.object))
 
-/** Measures the files of a dump in the directory format. */
+/** Returns a command that measures a directory-format dump. */
 export const measuringFolder = (folder: string, file: string): Command => programOf('folder', file, folder)
 
-/** The tables whose rows follow, by their oids: once it is known, pg_dump has locked them all. */
+/** Waits until pg_dump has written its TOC, by which time it holds all table locks. Returns the OIDs of the dumped tables. */
 export async function contentsBegun(file: string, signal: AbortSignal): Promise<number[]> {
   const begun = `${file}.begun`
   const there = () =>
@@ -38,7 +38,7 @@ export async function contentsBegun(file: string, signal: AbortSignal): Promise<
   return JSON.parse(await readFile(begun, 'utf8')) as number[]
 }
 
-/** Lets the archive go on, or ends it; the first answer counts. */
+/** Tells the measuring process to continue or abort. Only the first answer takes effect. */
 export async function answer(file: string, wanted: boolean): Promise<void> {
   await writeFile(`${file}.partial-answer`, wanted ? 'wanted' : 'not wanted')
   await link(`${file}.partial-answer`, `${file}.answer`).catch((error: NodeJS.ErrnoException) => {
@@ -46,18 +46,20 @@ export async function answer(file: string, wanted: boolean): Promise<void> {
   })
 }
 
-/** How long pg_dump takes to read the definitions is up to the server: its own waits have limits. */
+/** Generous, because reading the definitions can take very long, and pg_dump has its own lock timeout. */
 const LONGEST_MS = 24 * 3_600_000
 
 export const measuredIn = async (file: string): Promise<Measured> => JSON.parse(await readFile(file, 'utf8')) as Measured
 
-/** Dumps to nowhere; gives what the dump held, with the digest of definitions in the form that `expected` has. */
+/**
+ * Runs a dump, discards its output and returns its content statistics. Uses the older form of the schema hash if that matches `expected`.
+ */
 export async function measureDump(dump: Command, expected: Content, signal: AbortSignal): Promise<Content> {
   const found = await printedBy<Measured>([dump, programOf('only')], signal)
   return contentFrom([found.formerSchema === expected.schema ? { ...found, schema: found.formerSchema } : found])
 }
 
-/** Of rows that a program writes as COPY does. */
+/** Returns the row count and digest of a command's COPY output. */
 export const measureRows = (copy: Command, signal: AbortSignal) =>
   printedBy<Pick<Content['tables'][string], 'rows' | 'digest'>>([copy, programOf('rows')], signal)
 
@@ -73,7 +75,7 @@ async function printedBy<T>(programs: Command[], signal: AbortSignal): Promise<T
   }
 }
 
-/** Of all archives of one snapshot: definitions may be in one and the rows in another. */
+/** Merges the statistics of all archives from one snapshot, since definitions and rows may be in different archives. */
 export function contentFrom(archives: readonly Measured[]): Content {
   const increments = Object.assign({}, ...archives.map((archive) => archive.increments)) as Measured['increments']
   const sequences = Object.assign({}, ...archives.map((archive) => archive.sequences)) as Measured['sequences']

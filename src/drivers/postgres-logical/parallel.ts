@@ -1,12 +1,15 @@
-/**
- * Rows, indexes and constraints are restored by several jobs. Their error messages mix, so the database is asked what is missing
- * afterwards. Only what it can answer for is given to the jobs.
- */
 import type { Client } from '../postgres-common/connect.ts'
 import { type Entry, hasInserts, isLoadedDirectly } from './archive-head.ts'
 import { isEmpty, type Place, withLoadSession } from './load-session.ts'
 
-/** `restore` gives false if the server refused anything. Gives the entries that are still to be restored, in their order. */
+/**
+ * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
+ *
+ * The jobs' error messages interleave, so after an error the catalog is queried to find out which entries succeeded. Only entries that can
+ * be checked in this way run in parallel.
+ *
+ * @param restore - Resolves to false if the server rejected anything.
+ */
 export async function restoreInParallel(
   place: Place,
   entries: readonly Entry[],
@@ -22,10 +25,13 @@ export async function restoreInParallel(
 
 export const isKey = ({ kind, sql }: Entry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
 
-/** With COPY a table gets all of its rows or none. */
+/** True if the table is loaded by one COPY of its own, so it ends up with all of its rows or none. */
 const isCopied = (entry: Entry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
-/** Not a table that has rows already, a name that may be in another encoding, or an index that would land in another tablespace. */
+/**
+ * Excludes entries whose success cannot be checked: tables that already have rows, names that may be in another encoding, and objects whose
+ * tablespace is missing.
+ */
 async function checkable(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
   const { rows } = await client.query<{ utf8: boolean; tablespaces: string[] }>(
     `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
@@ -38,24 +44,24 @@ async function checkable(client: Client, entries: readonly Entry[]): Promise<Ent
   return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
 }
 
-/** An index of a partition is attached once more, which does no harm. */
+/** Returns the entries that exist in the database. INDEX ATTACH entries are never returned, because repeating them is harmless. */
 async function restored(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
   const there = await idsIn(client, entries, KEYS)
   for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await isEmpty(client, entry))) there.add(entry.id)
   return entries.filter(({ id }) => there.has(id))
 }
 
-/** Those of an extension may get rows from its triggers. */
+/** Excludes extension tables, which triggers may fill. */
 const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
   and oid not in (select unnest(extconfig) from pg_extension)`
-/** Not the foreign keys that the server adds for partitions: one may have taken the name of an entry. */
+/** Excludes the foreign keys that the server adds for partitions, because their generated names may equal the name of an entry. */
 const KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
   select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
   from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
 
-/** `objects` is a query for kinds, schemas and names, as an archive has them. */
+/** Returns the ids of the entries that match a row of `objects`, a query for kind, schema and name in the archive's format. */
 async function idsIn(client: Client, entries: readonly Entry[], objects: string): Promise<Set<number>> {
-  // The catalogue has no statistics yet: a join could compare each object with each entry.
+  // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
   const { rows } = await client.query<{ id: number }>(
     `select unnest(array_agg(id) filter (where id is not null)) as id from (
        select * from unnest($1::int[], $2::text[], $3::text[], $4::text[]) union all

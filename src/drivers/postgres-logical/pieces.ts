@@ -1,4 +1,3 @@
-/** An archive that is stored in several objects: stored as pg_dump writes it, and put together again, whole or in part. */
 import { mkdir, open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
@@ -13,17 +12,17 @@ import type { ArtifactSink, ArtifactSource } from '../driver.ts'
 import { type Entry, type Head, type PlaceOf, readHead } from './archive-head.ts'
 import { BLOCK_HEAD_BYTES, blockHead, type Piece } from './cut.ts'
 
-/** Roles of its objects. A small archive is one object with the role `database`. */
+/** Artifact roles of a split archive. A small archive is a single artifact with the role `database`. */
 const CONTENTS = 'archive'
 const DATA = 'archive-data'
 
-/** Objects that are stored at once: one is read by zstd while pg_dump goes on with the next. */
+/** Number of objects to upload or download concurrently. */
 const AT_ONCE = 3
 
-/** Objects of the base, by the BLAKE3 of what is in them. */
+/** Reusable objects of the base recovery point, keyed by the BLAKE3 of their content. */
 export type StoredPieces = ReadonlyMap<string, Artifact>
 
-/** Then a table is stored again that has not changed: until then the old recovery points that have it have to stay. */
+/** Objects older than this are stored again even if unchanged. Reuse prevents pruning of the recovery point that owns the object. */
 const SHARED_MS = 7 * 86_400_000
 
 export function storedPieces(base: Manifest | undefined, now: Date): StoredPieces {
@@ -35,9 +34,9 @@ export function storedPieces(base: Manifest | undefined, now: Date): StoredPiece
 }
 
 export interface Storing {
-  /** They end with the program that cuts. */
+  /** The pipeline, whose last stage splits the archive. */
   stages: Command[]
-  /** Where it leaves the pieces. */
+  /** The folder that the last stage writes its pieces to. */
   folder: string
   sink: ArtifactSink
   stored: StoredPieces
@@ -82,10 +81,11 @@ async function* piecesIn(stdout: AsyncIterable<Buffer>): AsyncGenerator<Piece> {
 export interface ArchivePieces {
   contents: Artifact
   data: Artifact[]
-  /** What else the point has, like its roles. */
+  /** The other artifacts of the recovery point, such as the globals. */
   others: Artifact[]
 }
 
+/** Groups a manifest's artifacts into the TOC, the data objects and the rest. Returns undefined if the archive was not split. */
 export function piecesOf({ artifacts }: Pick<Manifest, 'artifacts'>): ArchivePieces | undefined {
   const contents = artifacts.find(({ role }) => role === CONTENTS)
   const others = artifacts.filter(({ role }) => role !== CONTENTS && role !== DATA)
@@ -95,13 +95,17 @@ export function piecesOf({ artifacts }: Pick<Manifest, 'artifacts'>): ArchivePie
 interface Assembly {
   source: ArtifactSource
   file: string
-  /** Ids of the entries whose data is wanted; all by default. */
+  /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
   choose?: (entries: readonly Entry[]) => ReadonlySet<number>
-  /** Unused bytes after the table of contents. With any, pg_restore cannot read the file from a pipe. */
+  /** Unused bytes to leave after the TOC. If not zero, pg_restore cannot read the file from a pipe. */
   gap?: number
 }
 
-/** Makes a file that pg_restore reads. Gives the length of its table of contents, which says where the data of each entry begins. */
+/**
+ * Downloads a split archive into a new file that pg_restore can read, and writes each entry's data offset into the TOC.
+ *
+ * @returns The length of the header and TOC in bytes.
+ */
 export async function putTogether(
   { contents, data }: Pick<ArchivePieces, 'contents' | 'data'>,
   { source, file, choose, gap = 0 }: Assembly,
@@ -149,7 +153,7 @@ export async function putTogether(
 export const entriesOf = async ({ contents }: ArchivePieces, source: ArtifactSource): Promise<Entry[]> =>
   readAll(await contentOf(source, contents)).entries
 
-/** By the id of an entry, its bytes in each object that it lies in. */
+/** Maps each entry id to the number of bytes that the entry has in each of its objects. */
 export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   const found = new Map<number, number[]>()
   let current = 0
@@ -168,10 +172,10 @@ function readAll(bytes: Buffer, placeOf?: PlaceOf): Head {
 }
 
 interface Slice {
-  /** In the object. */
+  /** Offset in the object. */
   from: number
   bytes: number
-  /** In the file. */
+  /** Offset in the assembled file. */
   at: number
   before: Buffer | undefined
 }

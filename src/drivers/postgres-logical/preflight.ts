@@ -1,4 +1,4 @@
-/** Whether a dump of this source can succeed, before it is begun. Changes nothing. */
+/** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
@@ -14,6 +14,12 @@ import { largeObjectFinding, neededFinding } from './restorable.ts'
 
 type Finding = Preflight['findings'][number]
 
+/**
+ * Checks the parts, table selection, privileges, extensions and collations of a source. Also returns the versions and a size estimate in
+ * bytes.
+ *
+ * @throws VERSION_UNFIT if pg_dump has an older major version than the server.
+ */
 export async function preflight(config: ReadySource, connection: string, context: DriverContext): Promise<Preflight> {
   context.onProgress({ phase: 'preflight' })
   const dump = await versionOf(join(config.binDir, 'pg_dump'), context.signal)
@@ -56,8 +62,8 @@ function requireNotOlder(config: ReadySource, dump: string, facts: DatabaseFacts
 }
 
 /**
- * Since November 2026 a server notes `pg_attver` with each new column. An older pg_dump writes it into the dump, and a server
- * without that update refuses it. Holdfast leaves it out when it restores; who restores by hand cannot.
+ * Warns if an outdated pg_dump would dump the `pg_attver` column option (recorded since November 2026), which servers without that update
+ * reject. Holdfast removes the option during a restore, but a manual restore does not.
  */
 async function minorReleaseFinding(client: Client, dump: string, { version }: DatabaseFacts): Promise<Finding | undefined> {
   if (majorOf(dump) !== majorOf(version) || minorOf(dump) >= minorOf(version)) return undefined
@@ -97,7 +103,7 @@ function partsFinding({ parts }: ReadySource): Finding {
   }
 }
 
-/** A pattern that matches nothing is a misspelt name: silence would leave the table out of every backup. */
+/** A pattern that matches nothing is probably misspelled, and would silently omit a table from every backup. */
 async function selectionFinding(client: Client, config: ReadySource): Promise<Finding | undefined> {
   const { schemas = [], tables = [], excludeTables = [] } = config
   const empty: string[] = []
@@ -155,7 +161,7 @@ function globalsFinding({ parts }: ReadySource, facts: DatabaseFacts): Finding |
   }
 }
 
-/** What a backup of a replica lacks: pg_dump leaves it out without a word. */
+/** Describes the unlogged tables that are empty in a backup of a standby. pg_dump does not warn about them. */
 function lackingOnReplica(relations: readonly Relation[]): string | undefined {
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
   return unlogged.length === 0 ? undefined : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`

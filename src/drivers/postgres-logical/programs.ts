@@ -1,4 +1,4 @@
-/** Which programs a dump, its verification and its restore are made with, where the configuration names no folder. */
+/** Selects the PostgreSQL programs for a dump or restore if the configuration has no `binDir`. */
 import type { Manifest } from '../../core/records.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { majorOf, programsFor, type WithPrograms } from '../postgres-common/programs.ts'
@@ -10,22 +10,35 @@ interface Configured {
   binDir?: string | undefined
 }
 
-/** With programs that dump the server. */
+/**
+ * Returns `config` with a `binDir` whose pg_dump supports the server.
+ *
+ * @throws VERSION_UNFIT if no such version is installed.
+ */
 export async function readyToDump<C extends Configured>(config: C, connection: string): Promise<WithPrograms<C>> {
   return ready(config, async () => programsFor({ version: await serverVersion(connection), newer: true }))
 }
 
-/** With programs that read the dump and start a server for the copy: by the recovery point, since the source may be down. */
+/**
+ * Returns `config` with a `binDir` that can read the dump and start a server. Uses the versions in the manifest, because the source may be
+ * down.
+ *
+ * @throws VERSION_UNFIT if no such version is installed.
+ */
 export async function readyToRestore<C extends Configured>(config: C, { versions }: Manifest): Promise<WithPrograms<C>> {
   return ready(config, () => programsFor({ version: newest(versions['postgresql'], versions['pg_dump']), newer: true, server: true }))
 }
 
-/** With programs that load the dump into the live server. */
+/**
+ * Returns `config` with a `binDir` that can load the dump into the live server.
+ *
+ * @throws VERSION_UNFIT if no such version is installed.
+ */
 export async function readyToLoad<C extends Configured>(config: C, connection: string, { versions }: Manifest): Promise<WithPrograms<C>> {
   return ready(config, async () => programsFor({ version: newest(await serverVersion(connection), versions['pg_dump']), newer: true }))
 }
 
-/** With programs that read any dump, whoever made it. */
+/** Returns `config` with the newest installed programs, to read a dump of unknown version. */
 export async function readyToRead<C extends Configured>(config: C): Promise<WithPrograms<C>> {
   return ready(config, () => programsFor({}))
 }
@@ -34,11 +47,12 @@ async function ready<C extends Configured>(config: C, find: () => Promise<string
   return { ...config, binDir: config.binDir ?? (await find()) }
 }
 
-/** An archive is read by the version that wrote it or a newer one. */
+/** An archive can be read only by the version that wrote it or a newer version. */
 function newest(...versions: (string | undefined)[]): string | undefined {
   return versions.filter((version) => version !== undefined).toSorted((a, b) => majorOf(b) - majorOf(a))[0]
 }
 
+/** Returns the `server_version` setting, for example `15.18 (Debian …)`. */
 export async function serverVersion(connection: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ server_version: string }>('show server_version')

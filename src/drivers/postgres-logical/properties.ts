@@ -1,8 +1,7 @@
-/** What belongs to a database beside its contents: owner, limit, rights, settings. A database made aside gets those of the live one. */
 import type { Client } from '../postgres-common/connect.ts'
 import { identifier } from '../postgres-common/sql.ts'
 
-/** Settings that hold lists are stored already quoted. */
+/** Settings whose values are lists. They are stored with their elements already quoted. */
 const LISTS = [
   'search_path',
   'temp_tablespaces',
@@ -12,11 +11,13 @@ const LISTS = [
   'unix_socket_directories',
 ]
 
-/** The elements of such a `value` as literals. SQL takes no empty name in double quotes, which `search_path = ''` is stored as. */
+/**
+ * Converts the elements of a list `value` to string literals. `search_path = ''` is stored as `""`, which is not a valid SQL identifier.
+ */
 const ELEMENTS = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
   from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
 
-/** Copies them from one database of the server to another. */
+/** Copies the owner, connection limit, template flag, privileges, comment and settings to another database of the same server. */
 export async function copyProperties(client: Client, from: string, to: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
     `with source as (select * from pg_database where datname = $1), rights as (select (aclexplode(datacl)).* from source)
@@ -33,7 +34,7 @@ export async function copyProperties(client: Client, from: string, to: string): 
   await copySettings(client, from, to)
 }
 
-/** Those of the database, and of each role in it; with `only`, the one setting of that name. */
+/** Copies the settings of the database and of each role in it. If `only` is given, copies just that setting. */
 export async function copySettings(client: Client, from: string, to: string, only?: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
     `with settings as (
@@ -47,7 +48,7 @@ export async function copySettings(client: Client, from: string, to: string, onl
   for (const { statement } of rows) await client.query(statement)
 }
 
-/** To be called while `to` is empty: later all its files would be copied. */
+/** Moves `to` into the tablespace of `from`. Call it while `to` is empty, because the move copies all its files. */
 export async function copyTablespace(client: Client, from: string, to: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
     `select format('alter database %I set tablespace %I', made.datname, spcname) as statement
@@ -58,7 +59,7 @@ export async function copyTablespace(client: Client, from: string, to: string): 
   for (const { statement } of rows) await client.query(statement)
 }
 
-/** Drops it with its sessions; one that is not there is no error. */
+/** Drops the database if it exists, and terminates its sessions. */
 export async function dropDatabase(client: Client, name: string): Promise<void> {
   const { rowCount } = await client.query('select from pg_database where datname = $1 and datistemplate', [name])
   if (rowCount) await client.query(`alter database ${identifier(name)} is_template false`)

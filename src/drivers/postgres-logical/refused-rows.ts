@@ -1,4 +1,3 @@
-/** Which entries of an archive have to be loaded again: pg_restore names a table without its schema, and a quoted row may name any. */
 import type { Client } from '../postgres-common/connect.ts'
 import { type Entry, hasInserts, isLoadedDirectly, sqlNameOf, targetOf } from './archive-head.ts'
 import { deleteRows, isEmpty, type Place, withLoadSession } from './load-session.ts'
@@ -6,14 +5,19 @@ import type { Refused } from './refused.ts'
 import { lookUp } from './reload-rows.ts'
 import type { Lacking } from './second-pass.ts'
 
-/** None of the rows of `again` is in the database afterwards. `unknown` are refusals that no second try would help. */
+/**
+ * Determines which data entries must be loaded again. The database is queried, because pg_restore names tables without their schema, and a
+ * quoted row can imitate any name.
+ *
+ * On return, the tables in `again` have no loaded rows. `unknown` has the errors that a retry cannot fix.
+ */
 export async function prepareReload(
   place: Place,
   entries: readonly Entry[],
   refused: readonly Refused[],
 ): Promise<{ again: Entry[]; unknown: Lacking[] }> {
   const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
-  // That a table itself is missing was said already.
+  // A missing table has already been reported.
   const said = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
   const ofRows = refused.filter(({ statement, error }) => statement === undefined && !said.has(error))
   const again = new Set<Entry>()
@@ -23,14 +27,17 @@ export async function prepareReload(
     const found = await withLoadSession(place, (client) => withoutRows(client, called, data))
     for (const entry of found) again.add(entry)
     const entry = called.length === 1 ? called[0] : undefined
-    // INSERT statements are refused one by one.
+    // Rejected INSERT statements produce one error each, so report at most one error per table.
     const most = table === undefined ? refusals.length : Math.max(called.length, 1)
     unknown.push(...refusals.slice(found.length, most).map((one) => ({ ...one, entry })))
   }
   return { again: data.filter((entry) => again.has(entry)), unknown }
 }
 
-/** Rows that are loaded through a parent land in other partitions than they came from: all of those are emptied. */
+/**
+ * Returns the entries whose tables have no loaded rows, after deleting partial loads. Rows that are loaded through a parent may land in any
+ * partition, so all its partitions are emptied.
+ */
 async function withoutRows(client: Client, called: readonly Entry[], data: readonly Entry[]): Promise<Entry[]> {
   const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(targetOf))
   const empty: Entry[] = []

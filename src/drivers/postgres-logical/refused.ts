@@ -1,6 +1,8 @@
 /**
- * What pg_restore says of the objects that a server refused. It goes on after each; only trouble of the server or the host ends a restore.
- * Its messages quote rows, and a row may read like a message: what is found here is looked up in the archive, and never run.
+ * Parses pg_restore's errors and maps them to the archive entries to retry.
+ *
+ * Error messages quote rows, and a row can imitate a message. Statements from messages are therefore only looked up in the archive, and
+ * never run.
  */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
@@ -8,27 +10,31 @@ import { run } from '../../process/run.ts'
 
 export interface Refused {
   error: string
-  /** What was refused; absent where it is the rows of a table. */
+  /** The rejected statement. Undefined if table data was rejected. */
   statement?: string
-  /** The table whose rows did not come in, without its schema. */
+  /** Unqualified name of the table whose data was rejected. */
   table?: string
 }
 
 const MESSAGE = /^pg_restore: (?!detail: )/m
 const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<table>[\s\S]*?)"): ERROR: +)?(?<error>.*)/
-/** The last one: it comes after the quoted rows. */
+/** Matches the last "Command was", because the real one follows any quoted rows. */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Statements that load rows. */
 const LOADS = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
-/** It would hit each object alike, and may have passed by the next try. */
+/** Errors of the server or host, which are unrelated to the object and may be gone by the next attempt. */
 export const TROUBLE =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
 
-/** Another try would end the same way: the server refuses a statement, or the archive cannot be read. */
+/** Errors that a retry would repeat: a rejected statement or an unreadable archive. */
 const FINAL =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
-/** Runs it; gives what the server refused, in the order of the archive. Of several jobs only `isClean` can be relied on. */
+/**
+ * Runs pg_restore and returns the server's rejections in archive order. With parallel jobs, only `isClean` is reliable.
+ *
+ * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
+ */
 export async function runRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: Refused[] }> {
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
@@ -49,7 +55,7 @@ function refusedIn(message: string): Refused[] {
   const statement = COMMAND.exec(message)?.[1]?.trim()
   const ofRows = table === undefined ? [] : [{ error, table }]
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : ofRows
-  // A setting of newer programs: the usual one will do.
+  // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return ofRows
   const { quoted, plain } = LOADS.exec(statement)?.groups ?? {}
   const unfilled = quoted?.replaceAll('""', '"') ?? plain

@@ -1,8 +1,3 @@
-/**
- * The second pass for rows: as the owner of the table, with the search path of the database, which the function of a check or of a
- * generated column may need. Whatever would keep the rows out is lifted meanwhile. Rows that still fail are named.
- * It runs before the table has its indexes, triggers and policies.
- */
 import type { Client } from '../postgres-common/connect.ts'
 import { withUsersPath } from '../postgres-common/session.ts'
 import { type Entry, hasInserts, targetOf } from './archive-head.ts'
@@ -10,11 +5,16 @@ import { deleteRows, type Place, withLoadSession } from './load-session.ts'
 import { type Lacking, missing, notValidWarning, tried } from './second-pass.ts'
 
 export interface Reload extends Place {
-  /** Loads the rows of one as its owner, with the search path of the database and without triggers. Gives the server's error. */
+  /** Loads an entry's rows as the table owner, with the database's search path and without triggers. Returns the server's error, if any. */
   load(entry: Entry): Promise<string | undefined>
 }
 
-/** Gives a warning for each table that stays without its rows, and for each check that is no longer valid. */
+/**
+ * Retries rejected table data. Functions in CHECK constraints and generated columns may need the database's search path. Must run before
+ * indexes, triggers and policies are created.
+ *
+ * Returns a warning for each table that remains empty and each constraint that becomes NOT VALID.
+ */
 export async function reloadRows(reload: Reload, entries: readonly Entry[]): Promise<string[]> {
   if (entries.length === 0) return []
   return withLoadSession(reload, async (client) => {
@@ -28,7 +28,10 @@ export async function reloadRows(reload: Reload, entries: readonly Entry[]): Pro
   })
 }
 
-/** No rows for a name that was not UTF-8 in the dump, and that the server cannot translate. */
+/**
+ * Runs a query. Returns no rows if the server cannot convert a name to its encoding (22P05), which happens if the name in the dump was not
+ * UTF-8.
+ */
 export async function lookUp<Row extends object>(client: Client, sql: string, values: unknown[]): Promise<Row[]> {
   try {
     return (await client.query<Row>(sql, values)).rows
@@ -38,7 +41,7 @@ export async function lookUp<Row extends object>(client: Client, sql: string, va
   }
 }
 
-/** An owner may lack rights on the table or its schema. */
+/** Temporarily grants the owner INSERT on the table and USAGE on its schema, which an owner may lack. */
 async function withOwnerAllowed<T>(client: Client, entry: Entry, load: () => Promise<T>): Promise<T> {
   const rows = await lookUp<{ lift: string; undo: string }>(
     client,
@@ -50,13 +53,13 @@ async function withOwnerAllowed<T>(client: Client, entry: Entry, load: () => Pro
     [targetOf(entry), entry.owner],
   )
   for (const { lift } of rows) await client.query(lift)
-  // After an error the whole database is dropped.
+  // No `finally` is needed, because the whole database is dropped after an error.
   const result = await load()
   for (const { undo } of rows) await client.query(undo)
   return result
 }
 
-/** Each field is SQL. */
+/** All fields are SQL fragments. */
 interface Check {
   owner: string
   kind: 'table' | 'domain'
@@ -68,7 +71,10 @@ interface Check {
 
 const VIOLATED = /^(?:value for domain (?<domain>.+)|new row for relation .+) violates check constraint "(?<name>.+)"$/
 
-/** A check may have changed its mind since the rows came in. Each that refuses one is dropped, and added to `dropped`. Gives the last error. */
+/**
+ * A CHECK constraint may now reject rows that it once accepted. Drops each such constraint, adds it to `dropped` and loads again. Returns
+ * any remaining error.
+ */
 async function loadWithoutChecks(client: Client, { load }: Reload, entry: Entry, dropped: Check[]): Promise<string | undefined> {
   for (;;) {
     const error = await load(entry)
@@ -81,7 +87,10 @@ async function loadWithoutChecks(client: Client, { load }: Reload, entry: Entry,
   }
 }
 
-/** An inherited check can be dropped only at the table that it comes from. A domain is named with its schema only outside the search path. */
+/**
+ * Finds the constraints that an error names. An inherited constraint can be dropped only on the ancestor that defines it. Errors qualify a
+ * domain only if it is outside the search path.
+ */
 async function checksNamedIn(client: Client, entry: Entry, error: string): Promise<Check[]> {
   const { name, domain = null } = VIOLATED.exec(error)?.groups ?? {}
   if (name === undefined) return []
@@ -98,10 +107,13 @@ async function checksNamedIn(client: Client, entry: Entry, error: string): Promi
   )
 }
 
-/** Gives a warning for each that rows still violate: one may have failed only because another table was empty. */
+/**
+ * Re-creates the dropped constraints and returns a warning for each that fails validation. Some may pass now, because they failed only
+ * while another table was empty.
+ */
 async function addChecks(client: Client, dropped: readonly Check[]): Promise<string[]> {
   const warnings: string[] = []
-  // A child's own check before the one of the same name that it inherits.
+  // Reverse order adds a child's own constraint before an inherited constraint of the same name.
   for (const { kind, object, name, definition, comment, owner } of dropped.toReversed()) {
     await client.query(`alter ${kind} ${object} add constraint ${name} ${definition.replace(/ NOT VALID$/, '')} NOT VALID`)
     await client.query(`comment on constraint ${name} on ${kind === 'domain' ? 'domain ' : ''}${object} is ${comment}`)

@@ -1,4 +1,3 @@
-/** What a dump would lack on the day of the restore, said while there is time. */
 import type { Preflight } from '../driver.ts'
 import type { Client } from '../postgres-common/connect.ts'
 import { type Selection, selected } from '../postgres-common/relations.ts'
@@ -7,7 +6,7 @@ import type { DatabaseFacts } from './facts.ts'
 
 type Finding = Preflight['findings'][number]
 
-/** Their rights are their own: a role that reads all tables does not read them. */
+/** Large objects have their own privileges, so a role that can read all tables may still be unable to read them. */
 export async function largeObjectFinding(client: Client, { superuser }: DatabaseFacts): Promise<Finding | undefined> {
   if (superuser) return undefined
   const { rows } = await client.query<{ role: string; ok: boolean }>(
@@ -25,7 +24,7 @@ export async function largeObjectFinding(client: Client, { superuser }: Database
   }
 }
 
-/** A table that is left out takes along the foreign keys, views and partitions that need it. */
+/** Warns about selected relations that depend on excluded tables. Their foreign keys, views and partitions cannot be restored. */
 export async function neededFinding(client: Client, selection: Selection): Promise<Finding | undefined> {
   const values: string[] = []
   const isSelected = selected(selection, values)

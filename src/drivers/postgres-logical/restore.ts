@@ -1,4 +1,4 @@
-/** A private instance with the contents of a recovery point. */
+/** Restores a logical recovery point to a new, isolated PostgreSQL instance. */
 import { statfs } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -18,10 +18,10 @@ import { allowCron, hasCron } from './pg-cron.ts'
 import type { ReadySource } from './programs.ts'
 import { shareOf } from './rows-of.ts'
 
-/** Small, so that the files of the log are used again: they share the disk with the restored database. */
+/** Kept small so that WAL files are recycled, because they share the disk with the restored database. */
 const WAL_MB = 256
 
-/** Made for one load and one look: what protects against a crash only costs time. */
+/** Settings for a disposable instance, which trade crash safety for load speed. */
 export const LOAD_SETTINGS = {
   fsync: 'off',
   full_page_writes: 'off',
@@ -44,6 +44,12 @@ const SCRATCH_SETTINGS = {
   lc_messages: 'C',
 }
 
+/**
+ * Creates an isolated instance in `dir` and loads the recovery point into it. Replaces any previous instance there, and removes the
+ * instance on failure. With `tables`, loads all definitions but only the rows of those tables.
+ *
+ * @throws SPACE_SHORT if `dir` has too little free space.
+ */
 export async function restoreScratch(
   config: ReadySource,
   context: DriverContext,
@@ -73,7 +79,7 @@ export async function restoreScratch(
   }
 }
 
-/** A script or a selection of tables has no settings of its database, and the second pass needs this one. */
+/** A script or a dump of selected tables has no database settings, but retried statements need the search path. */
 async function restoreSearchPath(connection: string, manifest: Manifest): Promise<void> {
   const { name, searchPath } = recordedIn(manifest).database
   if (!searchPath) return
@@ -83,12 +89,12 @@ async function restoreSearchPath(connection: string, manifest: Manifest): Promis
   })
 }
 
-/** A dump carries no statistics, and without them a check may take for ever. Gives warnings. */
+/** Runs ANALYZE, because checks can be very slow without planner statistics. Returns a failure as a warning. */
 async function analyze({ binDir }: ReadySource, { connection, database }: Target, signal: AbortSignal): Promise<string[]> {
   const args = ['--analyze-only', '--quiet', '--no-password', '--jobs=2', `--dbname=${databaseArgument(database)}`]
   const env = await withClient(connection, {}, (client) => patientEnvironment(client, connection))
   const { stderr } = await run({ program: join(binDir, 'vacuumdb'), args, env }, { signal, accept: [0, 1] })
-  // The function of an index may need the search path of the database, which a superuser does not analyze with.
+  // ANALYZE can fail if an index function needs the database's search path, which is not safe to use as a superuser.
   const slow = /^vacuumdb: error: .*$/m.exec(stderr)?.[0]
   return slow ? [`queries on the copy may be slow, because it has no statistics: ${slow}`] : []
 }
@@ -99,7 +105,7 @@ async function sizeOf(connection: string): Promise<number> {
   )
 }
 
-/** Starts the instance of a scratch folder again, if it does not run. */
+/** Starts the instance in a scratch folder, unless it is already running. */
 export async function startAgain(config: ReadySource, dir: string, signal?: AbortSignal): Promise<void> {
   await startInstance({
     dataDir: join(dir, 'data'),
@@ -120,7 +126,7 @@ async function startScratch(
   const { bootstrapRole, name } = recordedIn(manifest).database
   await run(
     {
-      // The same first role as the source's: what the system owns there it owns here.
+      // Use the source's bootstrap superuser, so that system objects have the same owner.
       program: join(config.binDir, 'initdb'),
       args: ['-D', join(dir, 'data'), '-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions'],
       user: postgresUser(config.osUser),
@@ -131,7 +137,8 @@ async function startScratch(
   if (hasCron(manifest)) await allowCron(join(dir, 'data'), name)
   await choosePreload(join(dir, 'data'), config.binDir, manifest.versions, ['pg_cron'])
   await startAgain(config, dir, context.signal)
-  // The limit comes back with the settings of the database, and an index may need more. On a live server it protects the disk.
+  // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only here, because on a
+  // live server it protects the disk.
   const connection = formatConnection({ ...words(dir, manifest), dbname: 'template1', options: '-c temp_file_limit=-1' })
   if (name === 'postgres') await withClient(connection, {}, (client) => client.query('drop database postgres'))
   return { connection, database: name }
@@ -145,7 +152,7 @@ async function removeDump(dump: string): Promise<void> {
   await run({ program: 'rm', args: ['-rf', '--', dump] })
 }
 
-/** The database with its indexes, its log, and the dump's file beside it while it is read. */
+/** Requires space for the database plus 10 %, its WAL, and the downloaded dump. */
 async function requireSpace(dir: string, manifest: Manifest, share: number): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
   const database = recordedIn(manifest).database.bytes * share

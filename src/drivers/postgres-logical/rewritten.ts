@@ -1,13 +1,12 @@
-/**
- * TRUNCATE and what rewrites a table heed no snapshot: whoever reads an older one finds the table empty. Between the snapshot
- * and pg_dump's locks that can happen, and afterwards no more.
- */
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { asPolling } from '../../process/watchdog.ts'
 
-/** A snapshot that is of no use: it has to be taken anew. */
+/**
+ * Signals that a table changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and table rewrites are not
+ * MVCC-safe: an older snapshot sees the table as empty.
+ */
 export class Rewritten extends Error {
   readonly tables: string[]
 
@@ -18,9 +17,10 @@ export class Rewritten extends Error {
 }
 
 /**
- * Throws Rewritten where a table has another file or another name than when the snapshot was taken. pg_dump locks and reads
- * tables by their names: after a rotation (`rename to log_old`, `create table log`) it would read the new, empty one.
- * `reader` sees the snapshot.
+ * Throws `TableRewrittenError` if a table's file or name has changed since the snapshot. pg_dump locks and reads tables by name, so after a
+ * rotation (`rename to log_old`, `create table log`) it would read the new, empty table.
+ *
+ * @param reader - A session that reads from the snapshot.
  */
 export async function requireUnchanged(reader: Client, connection: string, oids: readonly number[]): Promise<void> {
   const { rows: then } = await reader.query<{ oid: string; file: string | null; name: string | null }>(
@@ -41,8 +41,8 @@ const NAME = `case when c.oid is not null then pg_catalog.format('%I.%I', n.nspn
 const WITH_NAMES = 'left join pg_catalog.pg_class c on c.oid = o.oid left join pg_catalog.pg_namespace n on n.oid = c.relnamespace'
 
 /**
- * Throws Rewritten where a pg_dump waits for a table although another one has all its locks: it waits behind a TRUNCATE, which
- * waits for that other one, and so does the application.
+ * Throws `TableRewrittenError` if one pg_dump waits for a table after another has all its locks. The waiting dump is then queued behind a
+ * statement such as TRUNCATE, which waits for the other dump and blocks the application.
  */
 export async function requireNoQueue(client: Client, applicationName: string, locked: readonly Promise<void>[]): Promise<void> {
   if (locked.length < 2) return
@@ -52,7 +52,7 @@ export async function requireNoQueue(client: Client, applicationName: string, lo
   })
   await Promise.race(locked)
   while (!all) {
-    // What a transaction has once read of pg_stat_activity stays as it was.
+    // `pg_stat_activity` is cached for the rest of a transaction unless the cache is cleared.
     await asPolling(() => client.query('select pg_catalog.pg_stat_clear_snapshot()'))
     const { rows } = await asPolling(() =>
       client.query<{ name: string }>(
@@ -66,7 +66,10 @@ export async function requireNoQueue(client: Client, applicationName: string, lo
   }
 }
 
-/** A table that was dropped before pg_dump could lock it, maybe with its schema, is the same case. */
+/**
+ * Returns the error as a `TableRewrittenError`, or undefined if it is unrelated. A table or schema that was dropped before pg_dump could
+ * lock it also counts.
+ */
 export function rewrittenIn(error: unknown): Rewritten | undefined {
   if (error instanceof Rewritten) return error
   const dropped = /(?:relation|schema) "(.+)" does not exist[\s\S]*LOCK TABLE/.exec(messageOf(error))?.[1]

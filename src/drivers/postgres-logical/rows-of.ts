@@ -1,4 +1,3 @@
-/** Which entries of an archive hold the rows of tables that somebody names. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
@@ -9,8 +8,10 @@ const ROWS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW
 export const isRows = (kind: string): boolean => ROWS.has(kind)
 
 /**
- * The tables, their partitions, and tables that inherit from them, as `sqlNameOf` writes them. A name is `schema.table`, or the table
- * alone if only one schema has it. Throws INPUT_INVALID for any other.
+ * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
+ * that is unique.
+ *
+ * @throws INPUT_INVALID if a name is unknown or ambiguous.
  */
 export function tablesCalled(
   entries: readonly Entry[],
@@ -18,7 +19,7 @@ export function tablesCalled(
   { source, id }: Pick<Manifest, 'source' | 'id'>,
 ): Set<string> {
   const tables = entries.filter(({ kind }) => kind === 'TABLE')
-  // Of a table of an extension a dump has the rows only.
+  // For an extension's table, a dump has only the data entry.
   const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
   const found = new Set<string>()
   for (const name of names) {
@@ -44,13 +45,13 @@ export function tablesCalled(
 export const holdsRowsOf = (tables: ReadonlySet<string>, entry: Entry): boolean =>
   entry.kind === 'TABLE DATA' && tables.has(sqlNameOf(entry))
 
-/** Ids of the entries that hold the rows of these tables. */
+/** Returns the ids of the data entries for the named tables. */
 export function rowsOf(entries: readonly Entry[], names: readonly string[], manifest: Manifest): Set<number> {
   const tables = tablesCalled(entries, names, manifest)
   return new Set(entries.filter((entry) => holdsRowsOf(tables, entry)).map(({ id }) => id))
 }
 
-/** How much of a dump is read for these tables, from 0 to 1. */
+/** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
 export async function shareOf(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
   const pieces = piecesOf(manifest)
   if (!pieces) return 1

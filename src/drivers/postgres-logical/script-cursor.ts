@@ -1,20 +1,20 @@
-/** A place in an SQL script of pg_dump that moves forward by lines, and what a new session needs to go on from there. */
 import { createReadStream } from 'node:fs'
 import type { Entry } from './archive-head.ts'
 import { beginnings } from './script.ts'
 
-/** The comment before each object. */
+/** Matches the comment that pg_dump writes before each object. */
 const HEADING =
   /^-- (?:Data for )?Name: (?<name>.*); Type: (?<kind>[A-Z ]+); Schema: (?<schema>.*); Owner: (?<owner>.*?)(?:; Tablespace: .*)?$/
 const SETTING = /^(?:(?:RE)?SET \w+|SELECT pg_catalog\.set_config)/
-/** pg_dump indents the statements within a rule or a function. */
+/** pg_dump indents statements inside a rule or function, so only an unindented line starts a statement. */
 const BEGINS_STATEMENT = /^(?!END;)[a-z]/i
 
+/** Moves forward through a script line by line, and tracks the settings that a new session needs to resume at that position. */
 export class ScriptCursor {
-  /** How many lines and bytes have been read. */
+  /** Number of lines and bytes read so far. */
   line = 0
   offset = 0
-  /** The object and the statement that the last line belongs to, and where the statement begins. */
+  /** The object and statement that the last line belongs to, and the statement's byte offset. */
   entry: Entry | undefined
   statement = ''
   start = 0
@@ -28,7 +28,7 @@ export class ScriptCursor {
     this.#lines = beginnings(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
 
-  /** Reads a line, and after a COPY all its rows: psql would run them as SQL. False at the end of the file. */
+  /** Reads one line, or a COPY statement with all its rows, which psql would otherwise run as SQL. Returns false at the end of the file. */
   async next(): Promise<boolean> {
     do {
       const { done, value } = await this.#lines.next()
@@ -44,7 +44,7 @@ export class ScriptCursor {
     while (!isThere()) if (!(await this.next())) return
   }
 
-  /** Lines that put a new session into the state of one that has run the script so far. */
+  /** Returns the lines that restore the session state at the current position. */
   settings = (): string[] => [...this.#settings.values()]
 
   close = async (): Promise<void> => void (await this.#lines.return(undefined))
@@ -76,7 +76,7 @@ export class ScriptCursor {
   }
 }
 
-/** The quote that is open at the end of this line, or ''. pg_dump doubles a quote within quotes, which reads as two texts in a row. */
+/** Returns the quote that is still open at the end of the line, or an empty string. A doubled quote is treated as two adjacent strings. */
 function quoteAfter(text: string, before: string): string {
   const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
   for (let quote = before; ; ) {
@@ -88,7 +88,7 @@ function quoteAfter(text: string, before: string): string {
   }
 }
 
-/** The offsets where a script's rows begin, and where the indexes, constraints and triggers after them begin. */
+/** Returns the byte offsets where the data section and the post-data section start. */
 export async function sectionStarts(file: string): Promise<number[]> {
   const cursor = new ScriptCursor(file)
   const starts: number[] = []

@@ -1,41 +1,38 @@
-/**
- * An SQL script of pg_dump or pg_restore, read once from end to end: whether it is whole, what it makes, and what it
- * would do beyond filling a database.
- */
+/** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
 export interface Script {
   bytes: number
-  /** It begins as pg_dump begins a database, and ends as it ends one. */
+  /** Whether the script has pg_dump's header comment (`begins`) and its final comment (`complete`). */
   begins: boolean
   complete: boolean
-  /** Of all databases of a server. */
+  /** True for pg_dumpall output. */
   cluster: boolean
-  /** `15.4`, of the server and of pg_dump. */
+  /** Versions of the server and of pg_dump, such as `15.4`. */
   server?: string
   dumper?: string
   encoding?: string
   createDatabase?: string
   owner?: string
-  /** Roles that own something or were granted something. */
+  /** Roles that the script refers to in ownership, privileges, policies or user mappings. */
   roles: string[]
   tables: number
-  /** Their names, each with its schema. */
+  /** Names of the created tables, as `schema.table`. */
   made: ReadonlySet<string>
-  /** Tables whose rows are in it. */
+  /** Number of COPY and INSERT statements. */
   filled: number
-  /** Schemas of tables that it does not make. */
+  /** Schemas that contain tables of the script, but that the script does not create. */
   missingSchemas: string[]
-  /** The first line that drops what an empty database does not have. */
+  /** The first statement that drops an object and would fail in an empty database. */
   drops?: string
-  /** The first command of psql beyond those that protect its reader, like `\connect`. */
+  /** The first psql meta-command other than `\restrict` and `\unrestrict`, for example `\connect`. */
   command?: string
 }
 
-/** A statement of interest fits; a row may have a gigabyte. */
+/** Long enough for the statements of interest. Lines are truncated because a row can be a gigabyte long. */
 const MOST_OF_LINE = 16 * 1024
 const NEWLINE = 10
 const END_OF_ROWS = Buffer.from('\\.')
 
-/** The beginning of each line, and its whole length. */
+/** Yields the first `maxBytes()` bytes of each line, and the line's full length including its newline. */
 export async function* beginnings(
   stream: AsyncIterable<Buffer>,
   most = () => MOST_OF_LINE,
@@ -55,7 +52,7 @@ export async function* beginnings(
       bytes = 0
       from = at + 1
     }
-    // A copy: the rest of a chunk may be a small part of it.
+    // Copy the remainder, so that a small slice does not keep the whole chunk in memory.
     if (from < chunk.length) take(Buffer.from(chunk.subarray(from)))
   }
   if (bytes > 0) yield { line: Buffer.concat(kept), bytes }
@@ -110,7 +107,7 @@ function note(script: Script, line: string): void {
   if (owner) script.owner ??= plainName(owner)
   if (TABLE.test(line)) script.tables += 1
   if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.filled += 1
-  // Those that pg_dump --clean begins with, before there is anything that it made itself.
+  // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
   if (script.tables === 0 && /^(DROP|ALTER TABLE .* DROP CONSTRAINT) /.test(line) && !/ IF EXISTS /.test(line)) script.drops ??= line
   if (/^\\(?!(un)?restrict )/.test(line) && line !== '\\.') script.command ??= line
 }

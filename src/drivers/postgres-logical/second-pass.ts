@@ -1,6 +1,8 @@
 /**
- * What a server refused is tried once more, in the way that it worked at the source: with the search path of the database, as
- * its owner, and without asking rows to keep a constraint that they break. What still fails is named, and the rest is there.
+ * Retries definitions and rows that the server rejected during a load.
+ *
+ * A retry reproduces the conditions at the source: the database's search path and the object's owner. Constraints that existing rows
+ * violate are added as NOT VALID. Objects that still fail become warnings.
  */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Client } from '../postgres-common/connect.ts'
@@ -10,23 +12,23 @@ import type { Entry } from './archive-head.ts'
 import { type Place, withLoadSession } from './load-session.ts'
 
 export interface Archive {
-  /** The file, or the table of contents of a folder. */
+  /** Path of the archive file, or of `toc.dat` for the directory format. */
   head: string
-  /** Empty where the format is not known. */
+  /** Empty if the archive format is unsupported. */
   entries: readonly Entry[]
 }
 
 export interface Definition extends Lacking {
-  /** Taken from the dump, never from a message. */
+  /** Always taken from the dump, never from an error message. */
   statement: string
 }
 
-/** Makes definitions as far as the server and the rows allow; gives a warning for each that is not as it was. */
+/** Retries rejected definitions. Returns a warning for each that is still missing or was added as NOT VALID. */
 export async function makeAgain(place: Place, definitions: readonly Definition[]): Promise<string[]> {
   if (definitions.length === 0) return []
   return withLoadSession(place, async (client) => {
     const notValid: string[] = []
-    // One may need another.
+    // Definitions may depend on each other, so repeat until a round makes no progress.
     for (let waiting = definitions; ; ) {
       const left: Definition[] = []
       for (const one of waiting) {
@@ -43,16 +45,16 @@ export async function makeAgain(place: Place, definitions: readonly Definition[]
 export const notValidWarning = (name: string, error: string): string =>
   `${name} is NOT VALID, because rows of the source violate it: ${error}; correct them, then validate the constraint`
 
-/** Of warnings: nothing is missing. */
+/** Patterns that classify load warnings. A NOT VALID warning does not mean that an object is missing. */
 export const NOT_VALID = / is NOT VALID, because rows /
 export const MISSING = /^(?:also )?missing/
 export const MISSING_ROWS = /^(?:also )?missing.*[:,] rows of /
 const BROKEN = /violates (?:foreign key|check) constraint|is violated by some row/
-/** Trying an index over a large table once more would only take time. */
+/** Not retried, because the duplicates remain and building an index can be slow. */
 const FINAL = /could not create unique index/
 
 async function makeOne(client: Client, { statement, error: first, entry }: Definition): Promise<{ error?: string; warning?: string }> {
-  // A statement in another encoding has lost letters on its way here.
+  // U+FFFD means that the statement was not UTF-8 and lost characters in decoding, so it must not run.
   if (statement.includes('\uFFFD')) return { error: first }
   const asOwner = entry?.owner ? [`set role ${identifier(entry.owner)}; ${withUsersPath(statement)}; set role none`] : []
   let error = first
@@ -68,7 +70,10 @@ async function makeOne(client: Client, { statement, error: first, entry }: Defin
   return failure === undefined ? { warning: notValidWarning(name, error) } : { error: failure }
 }
 
-/** Before PostgreSQL 18 a partitioned table takes no foreign key that is NOT VALID: each of its partitions gets it then. */
+/**
+ * Adds the constraint as NOT VALID. Before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key, so it is added to each
+ * partition instead.
+ */
 async function addNotValid(client: Client, statement: string): Promise<string | undefined> {
   const notValid = statement.replace(/(?: NOT VALID)?;$/, ' NOT VALID;')
   const failure = await tried(client, notValid)
@@ -78,12 +83,14 @@ async function addNotValid(client: Client, statement: string): Promise<string | 
   return tried(client, rows.map(({ name }) => `ALTER TABLE ${name}${addition}`).join('\n'))
 }
 
-/** SQLSTATEs that say nothing about the object: disk full, out of memory, lock timeout, statement cancelled. */
+/** SQLSTATEs that are unrelated to the object: disk full, out of memory, lock timeout, statement cancelled. */
 const TRANSIENT = new Set(['53100', '53200', '55P03', '57014'])
 
 /**
- * Gives the error with which the server refuses `sql`; a transient one is thrown as PROCESS_FAILED. All statements of one query
- * are one transaction: a role that was taken is given back.
+ * Runs `sql` and returns the server's error message, or undefined on success. All statements run in one transaction, so a failure also
+ * undoes `set role`.
+ *
+ * @throws PROCESS_FAILED if the error is transient.
  */
 export async function tried(client: Client, sql: string): Promise<string | undefined> {
   try {
@@ -101,12 +108,12 @@ export async function tried(client: Client, sql: string): Promise<string | undef
 export interface Lacking {
   entry?: Entry | undefined
   statement?: string
-  /** Of rows that have no entry. */
+  /** Table name, for rejected rows that match no entry. */
   table?: string
   error: string
 }
 
-/** Most errors say only that something else is missing: those come in one line. */
+/** Formats warnings for missing objects. Errors that only result from another missing object are combined into one line. */
 export function missing(lacking: readonly Lacking[]): string[] {
   const follows = ({ error }: Lacking) => / does not exist$/.test(error)
   const [roots, others] = lacking.every(follows) ? [lacking, []] : [lacking.filter((one) => !follows(one)), lacking.filter(follows)]

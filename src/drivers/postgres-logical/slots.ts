@@ -1,8 +1,7 @@
-/** What replicates to and from a database, and does not follow its name: logical slots and subscriptions. */
 import { happens } from '../../process/wait.ts'
 import type { Client } from '../postgres-common/connect.ts'
 
-/** Of the session's own database, where none is named. */
+/** Lists the logical replication slots of `database`, which defaults to the current database. */
 async function logicalSlots(client: Client, database?: string): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     'select slot_name::text as name from pg_catalog.pg_replication_slots where database = coalesce($1, current_database()) and not temporary order by 1',
@@ -11,7 +10,10 @@ async function logicalSlots(client: Client, database?: string): Promise<string[]
   return rows.map(({ name }) => name)
 }
 
-/** What replacing the session's database does to its replication, for the person who confirms it. */
+/**
+ * Describes for the confirmation how replacing the current database affects its logical slots and subscriptions. Both stay with the old
+ * database when it is renamed.
+ */
 export async function replicationEffects(client: Client): Promise<string[]> {
   const slots = (await logicalSlots(client)).join(', ')
   const { rows } = await client.query<{ name: string }>(
@@ -25,10 +27,13 @@ export async function replicationEffects(client: Client): Promise<string[]> {
   ].filter(Boolean)
 }
 
-/** Of a database that takes no connections any more: its slots would keep WAL until the disk is full. Gives what to do about them. */
+/**
+ * Drops the logical slots of the replaced database, which would otherwise retain WAL until the disk is full. Returns notes for the
+ * operator.
+ */
 export async function dropSlots(client: Client, kept: string, live: string): Promise<string[]> {
   const names = await logicalSlots(client, kept)
-  // The session of a consumer that was ended holds its slot a moment longer.
+  // A terminated consumer session holds its slot for a short time.
   const dropped = async () => {
     await client.query(
       'select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where database = $1 and not active',
@@ -47,7 +52,10 @@ export async function dropSlots(client: Client, kept: string, live: string): Pro
   ]
 }
 
-/** A dump brings subscriptions back disabled and without their tables, since two that read from one slot would share its changes. */
+/**
+ * Returns a note for each subscription that is missing or disabled after the swap. A dump restores subscriptions disabled and without their
+ * tables, because two subscribers on one slot would each get only part of the changes.
+ */
 export async function stoppedSubscriptions(client: Client, kept: string, live: string): Promise<string[]> {
   const { rows } = await client.query<{ name: string; isLost: boolean }>(
     `select old.subname::text as name, new.subname is null as "isLost" from pg_catalog.pg_subscription old

@@ -1,26 +1,32 @@
-/** Two databases change their names in one transaction: everybody sees the old one, or the new one, and never none. */
+/**
+ * Replaces a live database with a staging database: copies its properties, swaps the names atomically, and handles its replication slots
+ * and subscriptions.
+ */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { identifier } from '../postgres-common/sql.ts'
 
 export interface Swap {
-  /** To a database of the server that is neither of the two. */
+  /** Connection to the server. It is used with the `maintenance` database, which must differ from `live` and `aside`. */
   connection: string
   maintenance: string
   live: string
   aside: string
-  /** Which database has to have that name. */
+  /** The OID that the staging database must have. */
   oid?: string
-  /** The name that the old one gets. */
+  /** New name for the replaced database. */
   kept: string
 }
 
 const TRIES = 10
 
 /**
- * The rename holds the database's lock, so no session can begin, and waits some seconds for those that are there: in that
- * time they are ended. Nothing is closed beforehand that a crash could leave closed. The old one is kept closed.
+ * Renames both databases in one transaction, so that the live name always refers to one of them. Afterwards the old database refuses
+ * connections.
+ *
+ * A rename locks out new sessions and waits a few seconds for existing ones, which are terminated during that wait. Connections are not
+ * disabled beforehand, because a crash could leave them disabled.
  */
 export async function swapNames(swap: Swap): Promise<void> {
   await withClient(swap.connection, { database: swap.maintenance }, async (killer) => {
@@ -43,7 +49,7 @@ export async function swapNames(swap: Swap): Promise<void> {
   })
 }
 
-/** The error, or undefined where the swap is committed. */
+/** Makes one attempt. Returns the error, or undefined if the swap was committed. */
 async function rename({ connection, maintenance, live, aside, oid, kept }: Swap, killer: Client): Promise<unknown> {
   let ended: { error?: unknown } | undefined
   const renaming = withClient(connection, { database: maintenance }, async (client) => {
@@ -51,7 +57,7 @@ async function rename({ connection, maintenance, live, aside, oid, kept }: Swap,
     await client.query('begin')
     await client.query(`alter database ${identifier(live)} rename to ${identifier(kept)}`)
     await client.query(`alter database ${identifier(aside)} rename to ${identifier(live)}`)
-    // Asked once the name is locked: nobody makes it again from here on.
+    // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = coalesce($2, oid::text)', [
       live,
       oid,

@@ -1,8 +1,8 @@
-/** Work that succeeds or fails as one. */
+/** Runs concurrent tasks that succeed or fail as a group. */
 
 type Results<T extends readonly (() => Promise<unknown>)[]> = { [K in keyof T]: T[K] extends () => Promise<infer R> ? R : never }
 
-/** Runs all at once; when one fails, `stop` is called and the others are awaited before its error is thrown. */
+/** Runs all tasks concurrently. On the first failure it calls `stop`, waits for the other tasks, and then throws that error. */
 export async function together<const T extends readonly (() => Promise<unknown>)[]>(
   tasks: T,
   stop: () => Promise<void>,

@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on an instance that a restore filled. */
+/** Verifies a restored logical backup against the content statistics in its manifest. */
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Assertion, Content, Manifest } from '../../core/records.ts'
@@ -17,11 +17,18 @@ import type { ReadySource } from './programs.ts'
 import { startAgain } from './restore.ts'
 import { together } from './together.ts'
 
+/**
+ * `restore` compares row counts. `full` also compares digests and definitions, and runs pg_amcheck. `assertions` are the user's SQL checks.
+ */
 export interface VerifyOptions {
   depth: 'restore' | 'full'
   assertions: readonly UserAssertion[]
 }
 
+/**
+ * Runs all checks on a restored instance, restarting it if necessary. If the server is unavailable or has the wrong encoding, returns only
+ * that failed check.
+ */
 export async function verify(
   config: ReadySource,
   context: DriverContext,
@@ -40,7 +47,10 @@ export async function verify(
   return [started, ...compared, ...own, ...(damage ? [damage] : [])]
 }
 
-/** Damage may show as a query that fails, or as a server that goes down; a program of ours may fail for other reasons too. */
+/**
+ * Turns an error into a failed check, because corruption can make a query fail or crash the server. A `HoldfastError` may have other
+ * causes, so it is rethrown unless `isDamaged` confirms corruption.
+ */
 const orUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
   async (error: unknown): Promise<Assertion[]> => {
@@ -48,7 +58,7 @@ const orUnreadable =
     return [{ name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
   }
 
-/** Both at once; the extension that amcheck brings is not in the snapshot that is compared. */
+/** Runs the comparison and pg_amcheck concurrently. The snapshot is taken first, so the comparison does not see the amcheck extension. */
 async function besideAmcheck(
   { binDir }: ReadySource,
   context: DriverContext,
@@ -82,7 +92,7 @@ async function engineStarts(config: ReadySource, context: DriverContext, manifes
   }
 }
 
-/** Counts, or at depth `full` digests and definitions, against what the manifest says of the snapshot. */
+/** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
 export async function contentAssertions(
   config: ReadySource,
   context: DriverContext,
@@ -103,7 +113,7 @@ export async function contentAssertions(
       depth: 'counts',
       signal: context.signal,
       selection,
-      // What the capture did not compare is not compared: a stale view, an unlogged table of a replica.
+      // Skip relations that the backup did not measure, such as materialized views or the unlogged tables of a standby.
       tables: ({ name, kind, unlogged, ofExtension }) =>
         expected.tables[name] !== undefined || (kind === 'table' && !unlogged && !ofExtension),
       onTable: () => context.onProgress({ phase: 'compare' }),
@@ -112,7 +122,7 @@ export async function contentAssertions(
   return compareContent(expected, withoutExtraEmpty(expected, actual), { sequences: 'equal', depth: 'counts' })
 }
 
-/** The copy is dumped as the source was, to nowhere. */
+/** Dumps the restored database in the same way as the source and compares the statistics. */
 async function compareDumps(
   config: ReadySource,
   { signal }: DriverContext,
@@ -143,7 +153,7 @@ async function compareDumps(
     { sequences: 'equal' },
   )
   if (!other) return assertions
-  // Each major version prints some definitions in another way.
+  // Major versions print some definitions differently, so their schema hashes are not comparable.
   const [name, version] = other
   const taken = `printed by ${name} ${manifest.versions[name]}`
   return [...assertions, { name: 'definitions (not compared)', ok: true, expected: taken, actual: `printed by ${name} ${version}` }]
@@ -152,13 +162,13 @@ async function compareDumps(
 const sameMajor = (one: string | undefined, other: string): boolean =>
   one === undefined || Number.parseInt(one, 10) === Number.parseInt(other, 10)
 
-/** A table without rows that the manifest does not list is a matter of definitions: unlogged on a replica, or dumped without rows. */
+/** Ignores empty tables that the manifest does not list. Only their definitions were dumped, as for unlogged tables on a standby. */
 function withoutExtraEmpty(expected: Content, actual: Content): Content {
   const tables = Object.entries(actual.tables).filter(([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined)
   return { ...actual, tables: Object.fromEntries(tables) }
 }
 
-/** Nobody recorded what was in it when it was taken: the proof says so, and that all of it can be read. */
+/** An imported dump has no recorded statistics, so this only checks that all content is readable. */
 async function everythingReads(
   { signal, onProgress }: DriverContext,
   { connection }: Target,

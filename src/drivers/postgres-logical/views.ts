@@ -1,6 +1,7 @@
 /**
- * Materialized views are filled once everything else is there: each by a query of its owner, which may need what a dump does
- * not bring, like another server or a search path. One that cannot be filled is said, and no reason to give up the rest.
+ * Defers the refresh of materialized views to the end of a load, and reports the views that remain empty.
+ *
+ * A view's query may need a search path or another server, so a failed refresh is a warning and not an error.
  */
 import { messageOf } from '../../core/errors.ts'
 import type { Client } from '../postgres-common/connect.ts'
@@ -10,12 +11,15 @@ import type { Archive } from './second-pass.ts'
 import { blankServerNotes } from '../postgres-common/server-notes.ts'
 import { withUsersPath } from '../postgres-common/session.ts'
 
-/** Takes out of an archive what a server would refuse, and the filling of materialized views: these statements are in `views`. */
+/**
+ * Patches an archive in place, blanking statements that the server would reject and the REFRESH statements. Returns the TOC, with the
+ * REFRESH statements in `views`.
+ */
 export async function makeLoadable(head: string): Promise<Archive & { views: string[] }> {
   const views: string[] = []
   const entries = await correctArchive(head, (sql, kind) => {
     blankServerNotes(sql)
-    // In a dump of chosen schemas; each new database has it.
+    // A dump of selected schemas creates `public`, which already exists in a new database.
     if (kind === 'SCHEMA' && sql.toString('latin1').trim() === PUBLIC) sql.fill(' ')
     if (kind !== 'MATERIALIZED VIEW DATA') return
     views.push(sql.toString('utf8').trim())
@@ -26,7 +30,10 @@ export async function makeLoadable(head: string): Promise<Archive & { views: str
 
 const PUBLIC = 'CREATE SCHEMA public;'
 
-/** Gives a warning for each that stays empty. One view may read another, so in rounds. A `quarantined` copy logs in to no other server. */
+/**
+ * Refreshes the views in rounds, because they may depend on each other. Returns a warning for each view that remains empty. With
+ * `quarantined`, access to foreign tables is blocked on servers that support this.
+ */
 export async function fillViews(place: Place & { quarantined?: boolean }, views: readonly string[] | 'all'): Promise<string[]> {
   if (views.length === 0) return []
   return withLoadSession(place, async (client) => {
@@ -43,7 +50,7 @@ export async function fillViews(place: Place & { quarantined?: boolean }, views:
   })
 }
 
-/** Neither definitions nor rows alone say which were filled. */
+/** Refreshes every empty view, because separate schema and data archives do not record which views were populated. */
 async function emptyViews(client: Client): Promise<string[]> {
   return (await unfilled(client)).map((name) => `REFRESH MATERIALIZED VIEW ${name};`)
 }
@@ -56,7 +63,7 @@ async function unfilled(client: Client): Promise<string[]> {
   return rows.map(({ name }) => name)
 }
 
-/** What a restore may not have brought back whole, in words for the operator. */
+/** Describes the unpopulated materialized views and NOT VALID constraints of a database, for the operator. */
 export async function lackingIn(client: Client): Promise<string[]> {
   const { rows } = await client.query<{ what: string }>(
     `select pg_catalog.format('%I of %s is NOT VALID: rows break it', conname,

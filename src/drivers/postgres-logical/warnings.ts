@@ -1,7 +1,6 @@
-/** What pg_dump warns of although it ends well: for the recovery point, where somebody reads it. */
 const MOST = 20
 
-/** One for each warning, its details on the same line. */
+/** Extracts the warnings of a successful pg_dump for the manifest. Detail lines are joined to their warning, and hints are dropped. */
 export function warningsIn(stderr: string): string[] {
   const warnings: string[] = []
   for (const line of stderr.split('\n').map((text) => text.trim())) {

@@ -1,4 +1,4 @@
-/** Backups of a stanza that no point references, as points: nothing is copied, the engine keeps them where they are. */
+/** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Adoption, ArtifactSink, Captured, DriverContext, FoundBackup, FoundBackups } from '../driver.ts'
 import { type Capturing, referenceTo, storePassphrase } from './capture.ts'
@@ -22,13 +22,13 @@ export function createAdoption(on: Adopting): Adoption {
   }
 }
 
-/** Labels of the points of all sources with this stanza, and of this one. */
+/** Backup labels that already have a recovery point: `known` in any source that uses this stanza, `own` in this source. */
 interface Points {
   known: ReadonlySet<string>
   own: ReadonlySet<string>
 }
 
-/** The engine's order is that of time: what others build on comes first. */
+/** Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents. */
 function sorted({ stanza }: PhysicalEngine, info: EngineInfo, { known, own }: Points): FoundBackups {
   const found: FoundBackups = { backups: [], already: 0, left: [] }
   const points = new Set(own)
@@ -57,7 +57,7 @@ function unfit(
   const missing = needs.filter((label) => !own.has(label))
   if (missing.length === 0) return undefined
   const others = missing.filter((label) => known.has(label))
-  // A point keeps what it builds on from going, of its own source only.
+  // A recovery point protects its base from pruning only within the same source.
   if (others.length > 0) return { why: `it needs ${others.join(', ')}, which belongs to another source: import it there`, broken: false }
   return { why: `it needs ${missing.join(', ')}, which cannot be imported`, broken: true }
 }

@@ -1,4 +1,4 @@
-/** The WAL before the recoverable window goes, but for what the points that are left need to be restored by themselves. */
+/** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
 import type { ArchiveExpiry } from '../../contract/results.ts'
 import { seconds } from '../../core/duration.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -32,7 +32,7 @@ export async function expireArchive(
   const expired = new Set(plan.segments)
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
   if (!dryRun && expired.size > 0) {
-    // The engine counts from its newest backup: with one more, it would take away the WAL of the last that counts.
+    // pgBackRest counts retention from its newest backup. If a backup was added since the plan, it would delete WAL that the plan keeps.
     const now = await engine.info()
     if (now.busy || now.backups.map(({ label }) => label).join() !== backups.map(({ label }) => label).join())
       return { ...NOTHING, left: MEANWHILE }
@@ -43,7 +43,7 @@ export async function expireArchive(
 
 const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
 
-/** Labels of the backups that a moment of the window needs, whatever the rules say of their points. */
+/** Returns the labels of the backups that the recovery window needs, regardless of the retention rules for their recovery points. */
 export async function findBases(
   engine: PhysicalEngine,
   { window, points }: Pick<ArchiveKeeping, 'window' | 'points'>,
@@ -53,7 +53,10 @@ export async function findBases(
   return systems.flatMap(({ archive, backups }) => basesOfWindow(archive, backups.map(asArchived(points)), now - seconds(window) * 1000))
 }
 
-/** A point counts from when it was complete: by the same moment retention tells which one the window begins with. */
+/**
+ * Returns a converter to the planner's backup type. It dates a backup by the completion time of its recovery point, because retention uses
+ * that time to find the start of the window.
+ */
 function asArchived(points: ArchiveKeeping['points']): (backup: EngineBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ sound }) => sound).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
   return (backup) => {

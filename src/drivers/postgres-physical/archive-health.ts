@@ -1,4 +1,4 @@
-/** Whether the WAL of a cluster reaches its archive, explained: a backup without its WAL to now is no point in time. */
+/** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import type { Finding, PreflightFinding } from '../driver.ts'
 
@@ -11,11 +11,11 @@ export interface ArchiveHealth {
   lastArchivedAt?: string
   lastFailedWal?: string
   lastFailedAt?: string
-  /** The newest try failed. */
+  /** True if the latest archiving attempt failed. */
   failing: boolean
-  /** Since the last segment was archived, on the server's clock. */
+  /** Time since the last file was archived, by the server's clock. */
   ageSeconds?: number
-  /** WAL written since the last segment that was archived. */
+  /** Bytes of WAL written after the last archived segment. */
   pendingBytes?: number
 }
 
@@ -27,11 +27,12 @@ const QUERY = `
     extract(epoch from clock_timestamp() - last_archived_time)::float8 as "ageSeconds"
   from pg_stat_archiver`
 
-/** Reads it from the running cluster; nothing is changed. */
+/** Connects to the cluster and calls `readArchiveHealth`. */
 export async function archiveHealth(connection: string): Promise<ArchiveHealth> {
   return withClient(connection, {}, readArchiveHealth)
 }
 
+/** Reads the archiving settings and `pg_stat_archiver`. */
 export async function readArchiveHealth(client: Client): Promise<ArchiveHealth> {
   const { rows } = await client.query(QUERY)
   const found = Object.fromEntries(
@@ -57,13 +58,13 @@ async function pendingWal(client: Client, wal: string | undefined): Promise<numb
 
 export interface HealthLimits {
   rpoSeconds?: number
-  /** The right archive_command. */
+  /** The `archive_command` to recommend. */
   command: string
-  /** What it is known by. */
+  /** Name of the archiving program. Its first word must appear in `archive_command`. */
   program?: string
 }
 
-/** Each setting by itself, with what would be right. */
+/** Returns one preflight check per archiving setting. Each failed check says how to correct the setting. */
 export function explainArchive(
   health: ArchiveHealth,
   { rpoSeconds, command, program = 'pgbackrest archive-push' }: HealthLimits,

@@ -1,7 +1,8 @@
 /**
- * The short barrier: no snapshot corresponds to a WAL position while writers run, so for some milliseconds none may
- * write. Inside, a snapshot is exported and a restore point is written: what replay to the point shows is what the
- * snapshot shows.
+ * Writes the restore point that follows a physical backup. A verification replays WAL up to it.
+ *
+ * With `barrier: true` the table contents are recorded as well. While writers run, no snapshot matches a WAL position exactly. The barrier
+ * therefore blocks writes for a few milliseconds, exports a snapshot and writes the restore point, so that both show the same data.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
@@ -12,11 +13,11 @@ import { relationsOf } from '../postgres-common/relations.ts'
 import { movedBetween, sequencesOf } from '../postgres-common/sequences.ts'
 
 export interface Mark {
-  /** Name of the restore point in the WAL; absent where the role may not write one. */
+  /** Name of the restore point in the WAL. Missing if the role may not create restore points. */
   restorePoint?: string
   lsn: string
   time: string
-  /** What the tables held at the mark; only behind a barrier. */
+  /** Table contents at the restore point. Recorded only with a barrier. */
   content?: Content
   warnings: string[]
 }
@@ -24,23 +25,26 @@ export interface Mark {
 export interface MarkOptions {
   name: string
   signal: AbortSignal
-  /** Called from time to time while contents are read. */
+  /** Called periodically while contents are read. */
   onProgress(): void
-  /** Where pg_dump is, which gives the definitions. */
+  /** Directory of pg_dump, which reads the schema. */
   binDir: string
 }
 
 const TRIES = 4
 const LOCK_MS = 2_000
-/** A worker that freezes inside must not hold up the writers: the server ends its session. */
+/** If the worker hangs while it holds the locks, the server ends its session after this time and writers continue. */
 const FROZEN_MS = 10_000
 
-/** Lock not available, statement timeout, deadlock, a table dropped meanwhile: another try may succeed. */
+/** SQLSTATEs worth a retry: lock not available, statement timeout, deadlock, and a table that was dropped concurrently. */
 const AGAIN = ['55P03', '57014', '40P01', '42P01']
-/** The same, as pg_dump reports it. */
+/** Matches lock failures in the output of pg_dump. */
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
-/** A restore point behind a barrier, with the contents; or, after some tries or without the right to lock, undefined and why. */
+/**
+ * Writes a restore point behind a barrier and records the contents. Returns `{ refused }` with the reason if a privilege is missing or all
+ * attempts to lock fail.
+ */
 export async function markBehindBarrier(connection: string, options: MarkOptions): Promise<Mark | { refused: string }> {
   for (let attempt = 1; ; attempt++) {
     try {
@@ -69,15 +73,15 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
   signal.addEventListener('abort', stop, { once: true })
   try {
     const tables = await lockable(holder)
-    // TRUNCATE and rewrites do not heed snapshots: the reader's weak lock keeps them off until it has read. It comes
-    // first, because behind a waiting ALTER TABLE it would wait for the holder that waits for it.
+    // TRUNCATE and table rewrites ignore snapshots, so the reader takes a weak lock to block them until it has finished. The reader must
+    // lock first. Otherwise it could queue behind an ALTER TABLE that waits for the holder, while the holder waits for the reader.
     await reader.query(`begin isolation level repeatable read read only; set local lock_timeout = ${LOCK_MS}`)
     if (tables.length > 0) await reader.query(`lock table ${tables.join(', ')} in access share mode`)
     await holder.query(
       `begin; set local lock_timeout = ${LOCK_MS}; set local statement_timeout = ${LOCK_MS}; set local idle_in_transaction_session_timeout = ${FROZEN_MS}`,
     )
     if (tables.length > 0) await holder.query(`lock table ${tables.join(', ')} in share mode`)
-    // Sequences stand outside of snapshots and locks: at the point each is between its value before and after.
+    // Snapshots and locks do not apply to sequences. At the restore point, each sequence is between its values before and after.
     const before = await sequencesOf(holder)
     const { id } = await one<{ id: string }>(holder, 'select pg_export_snapshot() as id')
     await reader.query(`set transaction snapshot '${id}'`)
@@ -94,7 +98,7 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
   }
 }
 
-/** The contents that a session sees, as far as replay to a barrier shows the same. */
+/** Reads the contents visible in the session's snapshot, limited to data that WAL replay to a barrier reproduces exactly. */
 export async function physicalContent(
   client: Client,
   connection: string,
@@ -107,12 +111,12 @@ export async function physicalContent(
     schema: { connection, binDir, snapshot, ...(lockWaitMs !== undefined && { lockWaitMs }) },
     signal,
     onTable: onProgress,
-    // A refresh heeds no snapshot either, and a materialized view cannot be locked: its rows follow from the tables.
+    // Skip materialized views. A refresh ignores snapshots, the views cannot be locked, and their rows are derived from the tables.
     tables: ({ kind }) => kind === 'table',
   })
 }
 
-/** A restore point without a barrier: it proves where replay stops, and nothing about contents. */
+/** Writes a restore point without recording contents. If the role may not create restore points, returns the current LSN and a warning. */
 export async function markWithoutBarrier(connection: string, { name }: MarkOptions): Promise<Mark> {
   const client = await connect(connection)
   try {
@@ -141,7 +145,9 @@ async function restorePoint(client: Client, name: string): Promise<{ restorePoin
   return { restorePoint: name, lsn, time: time.toISOString() }
 }
 
-/** The tables whose writers the barrier stops, in an order that all barriers keep; large objects where the role may. */
+/**
+ * Lists the tables that the barrier locks, sorted so that all barriers lock in the same order. Includes `pg_largeobject` for a superuser.
+ */
 async function lockable(client: Client): Promise<string[]> {
   const tables = (await relationsOf(client))
     .filter(({ kind, unlogged }) => kind === 'table' && !unlogged)

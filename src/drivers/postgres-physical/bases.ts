@@ -1,36 +1,44 @@
-/** Backups as planning sees them: from a manifest, or from the engine with what the manifests add. */
+/** Plans point-in-time recovery: describes base backups, computes the recoverable windows and selects the base backup for a target. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { PitrBase } from '../../core/planning.ts'
 import type { Manifest, Reference } from '../../core/records.ts'
 import { type Archive, timelineOf } from '../../core/wal.ts'
 import type { EngineBackup, PhysicalEngine } from './engine.ts'
 
-/** What a manifest says of its physical backup: of one that an engine keeps, or of one that is in the point itself. */
+/** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */
 export interface BackupFacts {
   label: string
   walStart: string
   walStop: string
-  /** Digest of the list of its files. */
+  /** Digest of the backup program's own file list. */
   manifestDigest: string
   lsnStop?: unknown
   stoppedAt?: unknown
-  /** Who was connected to which database: a copy is looked at in the same way. */
+  /** Role and database of the backup connection. Connections to a restored instance use them too. */
   role?: unknown
   database?: unknown
 }
 
+/**
+ * Returns the physical backup that a manifest records.
+ * @throws INTEGRITY if the manifest has none.
+ */
 export function backupOf({ id, reference, consistency }: Manifest): BackupFacts {
   const found = reference ?? (consistency['backup'] as BackupFacts | undefined)
   if (found) return found
   throw new HoldfastError('INTEGRITY', `the manifest of ${id} has no physical backup`, { object: id })
 }
 
-/** Of a backup that an engine keeps in a repository of its own. */
+/**
+ * Returns the manifest's reference to a backup in the pgBackRest repository.
+ * @throws INTEGRITY if the manifest has none.
+ */
 export function referenceOf({ id, reference }: Manifest): Reference {
   if (reference) return reference
   throw new HoldfastError('INTEGRITY', `the manifest of ${id} names no physical backup`, { object: id })
 }
 
+/** Converts a manifest to a base backup for the point-in-time planner. */
 export function baseOf(manifest: Manifest): PitrBase {
   const { consistency } = manifest
   const { label, walStart, walStop, lsnStop, stoppedAt } = backupOf(manifest)
@@ -40,7 +48,7 @@ export function baseOf(manifest: Manifest): PitrBase {
     systemId: consistency.systemId ?? '',
     walStart,
     walStop,
-    // A point without its own stop is planned by its mark, which is a little later.
+    // If the end of the backup was not recorded, use the restore point, which is slightly later.
     lsnStop: text(lsnStop) ?? consistency.lsn ?? '0/0',
     stoppedAt: text(stoppedAt) ?? consistency.time,
     ...marks(manifest),
@@ -57,7 +65,10 @@ export interface System {
   backups: EngineBackup[]
 }
 
-/** The newest first. After an upgrade of PostgreSQL the backups from before it have an archive of their own. */
+/**
+ * Groups backups and WAL archives by database system, newest first. Each major upgrade of PostgreSQL creates a new system with its own
+ * archive.
+ */
 export async function systemsOf(engine: PhysicalEngine): Promise<[System, ...System[]]> {
   const { backups, systemId } = await engine.info()
   const system = async (id: string | undefined): Promise<System> => ({

@@ -1,4 +1,4 @@
-/** Taking a physical recovery point: the engine's backup, then a mark in the WAL that a restore can be held to. */
+/** Takes a backup with pgBackRest, writes a restore point after it, and describes both for the manifest. */
 import { physicalOmissions } from '../postgres-common/omissions.ts'
 import type { Artifact, Reference } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
@@ -20,7 +20,7 @@ export interface Capturing {
   osUser?: string | undefined
 }
 
-/** How long a retry waits for the pgBackRest of an earlier try, which may still be ending. */
+/** How long a retry waits for the pgBackRest process of an earlier attempt to exit. */
 const EARLIER_TRY_MS = 600_000
 
 export async function capturePhysical(
@@ -34,7 +34,7 @@ export async function capturePhysical(
   await settleTimeline(on.connection)
   // pgBackRest is silent while the server runs the checkpoint at the start of a backup.
   const { backup, again } = await watchSessions(on.connection, 'pgBackRest [backup]', takeOnce(on, context, request, warnings))
-  // Now that there is a full backup, an older one that was the last may go.
+  // pgBackRest never expires its last full backup. After this backup, an orphaned full backup may have become removable.
   warnings.push(...(await removeGivenUp(engine)))
   context.onProgress({ phase: 'mark' })
   const nextXid = await firstFreeXid(on.connection)
@@ -66,7 +66,7 @@ export async function capturePhysical(
   }
 }
 
-/** The backup of this recovery point: found again by its annotation where an earlier try took it. */
+/** Takes the backup for this recovery point, or reuses the backup of an earlier attempt, which is identified by its annotation. */
 async function takeOnce(
   { engine }: Pick<Capturing, 'engine'>,
   context: DriverContext,
@@ -99,7 +99,7 @@ function typeFor(kind: CaptureRequest['kind']): BackupType {
   return kind === 'incremental' || kind === 'differential' ? kind : 'full'
 }
 
-/** What opens the engine's repository, where it is encrypted: a host that has lost everything else has it from the point. */
+/** Stores the passphrase of an encrypted pgBackRest repository as an artifact, so that the recovery point can be restored on a new host. */
 export async function storePassphrase(engine: PhysicalEngine, sink: ArtifactSink): Promise<Artifact[]> {
   const passphrase = await engine.passphrase()
   if (passphrase === undefined) return []
@@ -122,7 +122,7 @@ export async function referenceTo(
     walStop: backup.walStop,
     needs: backup.needs,
     manifestDigest: await engine.manifestDigest(backup.label),
-    // Beyond what the format asks: enough to restore on a host that knows nothing of the source.
+    // These fields are not required by the manifest format. They allow a restore on a host that has no configuration for the source.
     lsnStop: backup.lsnStop,
     stoppedAt: backup.stoppedAt,
     segmentBytes: await engine.segmentBytes(),

@@ -1,10 +1,10 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the postgres-physical driver. */
 import { z } from 'zod'
 import { schedulesOf } from '../../config/schema/every-source.ts'
 import { command, duration, name, taskHost } from '../../config/schema/values.ts'
 import { postgresSource } from '../postgres-common/config.ts'
 
-/** Of every driver that backs up a whole cluster. */
+/** Configuration fields shared by all drivers that back up a whole PostgreSQL cluster. */
 export const clusterPlace = {
   dataDir: z
     .string()
@@ -24,6 +24,7 @@ export const clusterPlace = {
     .describe('take a short SHARE lock at each backup, so that a verification can compare the contents of tables'),
 }
 
+/** Schema of a source with `driver: postgres-physical`. */
 export const physicalSource = z.strictObject({
   driver: z.literal('postgres-physical'),
   ...postgresSource,
@@ -35,4 +36,5 @@ export const physicalSource = z.strictObject({
   pitrWindow: duration.default('7d').describe('how far back any moment can be recovered, like 7d; older WAL is deleted'),
   ...clusterPlace,
 })
+/** Parsed configuration of a postgres-physical source. */
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>

@@ -1,10 +1,10 @@
-/** What pg_controldata says of a data directory, running or not. */
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
 import { postgresUser } from '../postgres-common/folder.ts'
 
 export type ControlData = Readonly<Record<string, string>>
 
+/** Runs pg_controldata and returns its values by label. The server does not have to be running. */
 export async function readControlData(options: { dataDir: string; binDir: string; osUser?: string | undefined }): Promise<ControlData> {
   const { stdout } = await run({
     program: join(options.binDir, 'pg_controldata'),
@@ -21,7 +21,7 @@ export async function readControlData(options: { dataDir: string; binDir: string
   )
 }
 
-/** The settings that must not be smaller on a copy than they were on the primary, by their name in postgresql.conf. */
+/** Settings that must not be lower during recovery than on the primary, mapped to their labels in pg_controldata. */
 const MUST_FOLLOW = {
   max_connections: 'max_connections setting',
   max_worker_processes: 'max_worker_processes setting',
@@ -31,12 +31,13 @@ const MUST_FOLLOW = {
   track_commit_timestamp: 'track_commit_timestamp setting',
 } as const
 
+/** Returns the settings that a restored instance must take over from the source in order to start and replay WAL. */
 export function settingsToFollow(control: ControlData): Record<string, string> {
   const followed = Object.entries(MUST_FOLLOW).flatMap(([setting, line]) => (control[line] === undefined ? [] : [[setting, control[line]]]))
   return { ...Object.fromEntries(followed), ...walSizes(Number(control['Bytes per WAL segment'])) }
 }
 
-/** No server starts where these are less than two segments, as the defaults are for large ones. */
+/** PostgreSQL does not start if `min_wal_size` or `max_wal_size` is below two segments. The defaults are too low for large segments. */
 function walSizes(segmentBytes: number): Record<string, string> {
   const two = (2 * segmentBytes) / 1024 ** 2
   return two > 80 ? { min_wal_size: `${two}MB`, max_wal_size: `${Math.max(two, 1024)}MB` } : {}

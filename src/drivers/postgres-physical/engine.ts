@@ -1,19 +1,21 @@
 /**
- * What the drivers ask of a program that takes physical backups and keeps WAL. pgBackRest gives all of it; pg_basebackup, whose
- * backups are in the recovery points themselves, what a restore needs. An engine changes nothing on its own: it never expires by itself.
+ * Interfaces between the physical drivers and the program that takes backups and archives WAL (the engine).
+ *
+ * pgBackRest implements all of `PhysicalEngine`. The pg_basebackup driver implements only `RestoreEngine`. An engine expires backups only
+ * on request.
  */
 import type { Archive } from '../../core/wal.ts'
 import type { Progress } from '../driver.ts'
 
 export type BackupType = 'full' | 'incremental' | 'differential'
 
-/** A backup that is whole in the engine's repository. */
+/** A complete backup in the engine's repository. */
 export interface EngineBackup {
   label: string
   type: BackupType
-  /** The recovery point that it was taken for, where Holdfast took it. */
+  /** ID of the recovery point, if Holdfast took the backup. */
   pointId?: string
-  /** Its point was given up while the engine could not remove it: it goes as soon as it may. */
+  /** True for an orphaned backup that could not be removed yet. It is removed as soon as the engine allows. */
   givenUp?: boolean
   systemId: string
   timeline: number
@@ -21,51 +23,52 @@ export interface EngineBackup {
   walStop: string
   lsnStart: string
   lsnStop: string
-  /** ISO, in whole seconds. */
+  /** ISO 8601, in whole seconds. */
   startedAt: string
   stoppedAt: string
-  /** Labels that it needs, oldest first. */
+  /** Labels of the backups that this backup depends on, oldest first. */
   needs: string[]
-  /** Bytes of the cluster, bytes of it in the repository, and what this backup added there. */
+  /** Size of the cluster. `repositoryBytes` is its stored size, and `addedBytes` is the part that this backup added to the repository. */
   sizeBytes: number
   repositoryBytes: number
   addedBytes: number
-  /** True where pages failed their checksum while they were copied. */
+  /** True if any page failed its checksum during the backup. */
   pageErrors: boolean
 }
 
 export interface EngineInfo {
-  /** False where the stanza (or its like) was never made. */
+  /** False if the stanza has not been created. */
   exists: boolean
   systemId?: string
   postgresVersion?: string
-  /** Where the WAL of each cluster is that was backed up here, by its system id: an upgrade of PostgreSQL makes another one. */
+  /** Name of the WAL archive directory by system identifier. Each major upgrade of PostgreSQL adds an entry. */
   archives: Readonly<Record<string, string>>
   encrypted: boolean
-  /** A backup or an expiry runs at this moment. */
+  /** True while a backup or an expiry is running. */
   busy: boolean
   /** Oldest first. */
   backups: EngineBackup[]
 }
 
 export interface BackupOptions {
-  /** Written into the backup, so that a retry finds it again. */
+  /** Stored as an annotation of the backup, so that a retry can find it. */
   pointId: string
   signal: AbortSignal
   onProgress(progress: Progress): void
 }
 
+/** Options of `RestoreEngine.restore`. */
 export interface EngineRestore {
   label: string
-  /** Absent or empty; owned by the user that the engine runs as. */
+  /** Must be missing or empty. Belongs to the engine's operating system user. */
   dataDir: string
-  /** For the engine's own files during this restore: nothing of the live system's locks is touched. */
+  /** Directory for the engine's locks and logs, so that the restore does not interfere with the live cluster. */
   workDir: string
   signal: AbortSignal
   onProgress(progress: Progress): void
 }
 
-/** Where the repository is, without secrets: enough for another host, with the keys, to read it. */
+/** Location of the repository, without secrets. Together with the credentials, it lets another host read the repository. */
 export type EngineRepository = Readonly<Record<string, string>>
 
 export interface Verdict {
@@ -73,65 +76,72 @@ export interface Verdict {
   problems: string[]
 }
 
-/** The log that a cluster archives. */
+/** Read access to the archived WAL of a cluster. */
 export interface WalArchive {
-  /** What names the archive in messages and in the names of folders. */
+  /** Name of the archive, used in messages and directory names. */
   readonly stanza: string
-  /** Writes the archived segment or history file to `to`, whose folder the engine's user owns; false where the archive has none. */
+  /**
+   * Writes an archived segment or history file to `to`, and returns false if the archive does not have it. The engine's user must own the
+   * target directory.
+   */
   archiveGet(wal: string, to: string): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
-  /** What is in the archive of this system, or of one before it. */
+  /** Lists the archive of the given database system, by default the current system. */
   archive(systemId?: string): Promise<Archive>
 }
 
-/** What a restore asks for, whoever took the backup and wherever it is. */
+/** The operations that a restore needs, independent of the backup program and the storage location. */
 export interface RestoreEngine extends WalArchive {
-  /** Digest of the engine's own manifest of this backup, as it is stored. */
+  /** Returns the digest of the engine's manifest file for this backup, as stored. */
   manifestDigest(label: string): Promise<string>
-  /** The links in `pg_tblspc` of this backup: what lay outside of the data directory. */
+  /** Lists the links in `pg_tblspc` of this backup, which are the tablespaces outside the data directory. */
   tablespaces(label: string): Promise<string[]>
-  /** Fills `dataDir` with the files of the backup. Writes no recovery settings of its own. */
+  /** Fills `dataDir` with the files of the backup. The caller writes the recovery settings. */
   restore(options: EngineRestore): Promise<void>
-  /** A `restore_command` for an instance that was restored into `dataDir`; holds no secret. */
+  /** Returns the `restore_command` for an instance in `dataDir`. The command contains no secrets. */
   restoreCommand(options: { dataDir: string; workDir: string }): string
-  /** Where that command has neither keys nor access to the archive: gives it what it asks for, while `use` runs. */
+  /** Delivers WAL to the `restore_command` while `use` runs. Implemented only if that command cannot read the archive by itself. */
   serveWal?<T>(options: { workDir: string; signal: AbortSignal }, use: (signal: AbortSignal) => Promise<T>): Promise<T>
 }
 
-/** Runs `use` with the log at hand. Its signal is aborted also where the log cannot be read any more. */
+/** Runs `use` while the engine delivers WAL, if it needs to. The signal passed to `use` also aborts if the archive becomes unreadable. */
 export const withWal = <T>(
   engine: Pick<RestoreEngine, 'serveWal'>,
   options: { workDir: string; signal: AbortSignal },
   use: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> => (engine.serveWal ? engine.serveWal(options, use) : use(options.signal))
 
-/** A program that keeps the backups and the log in a repository of its own. */
+/** A backup program that keeps backups and WAL in its own repository. */
 export interface PhysicalEngine extends RestoreEngine {
   readonly kind: 'pgbackrest'
   version(): Promise<string>
   info(): Promise<EngineInfo>
   /**
-   * Takes a backup of the type; what it was is in the result. When it rejects, no backup mode and no lock is left
-   * (killed from outside as well), and what is half-written is no backup. BUSY while another runs.
+   * Takes a backup. The result has the actual type, which may differ from `type`. A failed or killed backup leaves no lock and no backup
+   * mode behind, and its partial files do not count as a backup.
+   * @throws BUSY if another backup is running.
    */
   backup(type: BackupType, options: BackupOptions): Promise<EngineBackup>
-  /** Reads the whole repository again and compares its checksums; damage to backups other than `labels` is not told. */
+  /** Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not reported. */
   verify(options: { signal: AbortSignal; labels?: readonly string[] }): Promise<Verdict>
-  /** Removes this one backup. Throws POINT_PROTECTED where another needs it, or it is the last full one. Absent is no error. */
+  /**
+   * Removes one backup. Does nothing if the backup does not exist.
+   * @throws POINT_PROTECTED if another backup depends on it, or if it is the last full backup.
+   */
   expire(label: string): Promise<void>
-  /** Labels of the backups that need this one. */
+  /** Returns the labels of the backups that depend on this backup. */
   dependentsOf(label: string): Promise<string[]>
   /** Marks the backup as `givenUp`. */
   giveUp(label: string): Promise<void>
-  /** Removes the WAL before the oldest of the newest `keepFulls` full backups; what older backups need for themselves stays. */
+  /** Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become consistent. */
   expireWal(keepFulls: number): Promise<void>
-  /** Pushes a segment through the archive and waits for it there. */
+  /** Forces a WAL switch and waits until the segment is archived. */
   check(): Promise<void>
-  /** Of the WAL of this system: the size that its cluster was made with. */
+  /** Returns the WAL segment size of the current database system. */
   segmentBytes(): Promise<number>
-  /** Files of the cluster in this backup, those of the backups it needs included. */
+  /** Counts the files of the cluster in this backup, including files stored in the backups that it depends on. */
   fileCount(label: string): Promise<number>
   repository(): Promise<EngineRepository>
-  /** The symmetric passphrase of the repository, where it is encrypted: for the encrypted artifact, and nowhere else. */
+  /** Returns the passphrase of an encrypted repository. It must be stored only in an encrypted artifact. */
   passphrase(): Promise<string | undefined>
 }

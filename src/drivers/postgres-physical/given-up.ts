@@ -1,16 +1,20 @@
 /**
- * Backups of captures that became no point: the run failed after the engine was done, was cancelled, or its try was
- * killed. Nothing would ever expire them, WAL would be kept from them on, and a later incremental would build on them.
+ * Removes pgBackRest backups that never became a recovery point because their run failed, was cancelled or was killed.
+ *
+ * Otherwise such a backup would never expire, its WAL would be retained, and later incremental backups would depend on it.
  */
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
 
-/** How long the pgBackRest of a killed try may still be running: shorter than a step may take that undoes. */
+/** How long to wait for the pgBackRest process of a killed attempt. Shorter than the timeout of the clean-up activity. */
 const BUSY_MS = 240_000
 
-/** Removes what was taken for this id, except what is some point's. The last full one stays until there is another. */
+/**
+ * Removes the backups taken for `id`, except those in `published`. A backup that cannot be removed yet, such as the last full backup, is
+ * marked for later removal.
+ */
 export async function discardCapture(
   engine: PhysicalEngine,
   context: DriverContext,
@@ -32,7 +36,7 @@ export async function discardCapture(
   for (const { label } of left) if (!(await expired(engine, label))) await engine.giveUp(label)
 }
 
-/** Removes what was given up before and may go by now; says what still may not. */
+/** Removes the backups that were marked as orphaned. Returns a warning for each backup that still cannot be removed. */
 export async function removeGivenUp(engine: PhysicalEngine): Promise<string[]> {
   const warnings: string[] = []
   const { backups } = await engine.info()
@@ -52,8 +56,8 @@ async function expired(engine: PhysicalEngine, label: string): Promise<boolean> 
 }
 
 /**
- * The type to ask the engine for: a full one where it would build on what no point references. That is kept by nobody,
- * and a point on it would be lost with it.
+ * Returns the backup type to request. Falls back to a full backup if the base has no recovery point, because nothing protects such a base
+ * and the new recovery point would be lost with it.
  */
 export function typeToTake(
   backups: readonly EngineBackup[],

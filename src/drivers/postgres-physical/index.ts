@@ -1,4 +1,4 @@
-/** PostgreSQL, physically: points that reference an engine's backups, and any moment between them by its WAL. */
+/** Physical PostgreSQL driver whose recovery points reference pgBackRest backups, with point-in-time recovery from archived WAL. */
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry } from '../../contract/results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
@@ -31,34 +31,37 @@ import { verifyPhysical } from './verify.ts'
 import { planRecovery, recoverableWindow } from './window.ts'
 
 export interface PhysicalOptions {
-  /** Another engine, or the same with another configuration. */
+  /** Overrides the engine that is built from the source's configuration. */
   engine?: PhysicalEngine
   /**
-   * On a host that has no configuration of the engine: one is written from the manifest and its encrypted passphrase.
-   * Holds what the manifest must not: keys of the store, by the engine's own names (`repo1-s3-key`, …).
+   * Generates the pgBackRest configuration from the manifest and its encrypted passphrase, for a host that has none. `settings` holds the
+   * storage credentials that a manifest omits, by their pgBackRest names such as `repo1-s3-key`.
    */
   fromManifest?: { settings: Record<string, string> }
 }
 
 export interface PhysicalDriver extends SourceDriver {
   restore(context: DriverContext, manifest: Manifest, source: ArtifactSource, options: RestoreOptions): Promise<Restored>
-  /** Removes the engine's backup of a point. Throws POINT_PROTECTED where another needs it. May be called twice. */
+  /**
+   * Removes the pgBackRest backup of a recovery point. Idempotent.
+   * @throws POINT_PROTECTED if another backup depends on it.
+   */
   expirePoint(label: string): Promise<void>
   dependentsOf(label: string): Promise<string[]>
   discardCapture(context: DriverContext, id: string, published: readonly string[]): Promise<void>
   /**
-   * Removes WAL before the newest `keepFulls` full backups, except what older ones need to be consistent; by default only
-   * what lies before the oldest backup, so that every kept point still reaches its mark.
+   * Removes WAL older than the newest `keepFulls` full backups, except the WAL that older backups need to become consistent. By default,
+   * removes only WAL older than the oldest backup, so that every recovery point can still reach its restore point.
    */
   expireWal(keepFulls?: number): Promise<void>
   expireArchive(keeping: ArchiveKeeping): Promise<ArchiveExpiry>
   switchWal(context?: DriverContext): Promise<string>
   window(): Promise<Windows>
-  /** The base for a target: its label, its point where it has one, the timeline to follow. Changes nothing. */
+  /** Selects the base backup and timeline for a target. `pointId` is set if Holdfast took that backup. Read-only. */
   plan(target: RestoreTarget, manifests?: readonly Manifest[]): Promise<PitrChoice & { pointId?: string }>
   archiveHealth(): Promise<ArchiveHealth>
   listReference(manifest: Manifest): Promise<Assertion[]>
-  /** Reads the engine's whole repository again: the depth `read` of points that reference it. */
+  /** Reads the whole pgBackRest repository and verifies its checksums. Implements the verification depth `read`. */
   verifyRepository(context: DriverContext, manifest?: Manifest): Promise<Verdict>
 }
 
@@ -73,10 +76,10 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
 
   const capturing = { engine, connection, barrier, scratchDir, osUser }
 
-  /** A copy starts only on the major version that the files are of. */
+  /** A restored instance starts only with the major version that wrote its files. */
   const programsOf = async ({ versions }: Manifest) => binDir ?? programsFor({ version: versions['postgresql'], server: true })
 
-  /** The engine to restore with: this host's, or one made from what the point itself holds. */
+  /** Returns the configured engine or, with `fromManifest`, an engine configured from the recovery point. */
   async function engineFor(manifest: Manifest, source: ArtifactSource, workDir: string): Promise<PhysicalEngine> {
     if (!options.fromManifest) return engine
     const reference = referenceOf(manifest)

@@ -1,4 +1,8 @@
-/** Puts the guard of replay beside a copy, so that PostgreSQL can run it whatever becomes of this installation. */
+/**
+ * Installs wal-guard.mjs, which rewrites tablespace locations in the WAL so that replay cannot write to the source's directories.
+ *
+ * The script is copied next to the restored instance, so that its `restore_command` does not depend on the Holdfast installation.
+ */
 import { copyFile, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -8,12 +12,16 @@ import { giveTo, postgresUser } from '../postgres-common/folder.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**
- * Adds the guard to a `restore_command`. What does not pass ends the server (255): to PostgreSQL any other failure is the end of
- * the archive. A server `elsewhere`, in a container of its own, may have no Node: there the guard is left out.
+ * Wraps a `restore_command` so that the guard processes each fetched file. A guard failure exits with 255 and stops the server, because
+ * PostgreSQL treats ordinary failures as the end of the archive. With `elsewhere`, the guard is skipped if Node.js is missing, as it may be
+ * in the server's own container.
  */
 export type Guard = (restoreCommand: string, options?: { elsewhere: boolean }) => string
 
-/** Segments that the backup itself brought are guarded at once: PostgreSQL asks no command for them. */
+/**
+ * Installs the guard in `workDir` and returns the wrapper for `restore_command`. Also runs the guard on the segments already in `pg_wal`,
+ * which PostgreSQL reads without calling `restore_command`.
+ */
 export async function installGuard({ dataDir, workDir }: { dataDir: string; workDir: string }, osUser?: string): Promise<Guard> {
   const user = postgresUser(osUser)
   const program = join(workDir, GUARD)
@@ -28,7 +36,9 @@ export async function installGuard({ dataDir, workDir }: { dataDir: string; work
     `(${restoreCommand}) && { ${elsewhere ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
 }
 
-/** Node may be installed in root's own folder, which PostgreSQL's user cannot enter. */
+/**
+ * Returns a Node.js binary that `user` can execute. Copies the binary if necessary, because it may be installed in root's home directory.
+ */
 async function reachableNode(workDir: string, user: string | undefined): Promise<string> {
   const { exitCode } = await run({ program: 'test', args: ['-x', process.execPath], user, cwd: '/' }, { accept: [0, 1] })
   if (exitCode === 0) return process.execPath

@@ -1,4 +1,4 @@
-/** How the recovery of a cluster that takes its place ends: at the point's own mark, at a moment, or with the archive. */
+/** Decides where the recovery of a restore in place ends, and writes the server configuration for that recovery. */
 import { HoldfastError } from '../../core/errors.ts'
 import { describeTarget, onWay } from '../../core/planning.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -10,18 +10,22 @@ import type { Stop, TargetTimeline } from './quarantine.ts'
 import { planStop, targetTimeline } from './restore.ts'
 
 export interface Ending {
-  /** In words, for notes. */
+  /** Description of the target for the restore report. */
   said: string
-  /** Where the copy stops beside the cluster; at its mark where it is not given, and compared with what was recorded there. */
+  /** Where the staged instance stops. By default it stops at the restore point, where its contents can be compared with the manifest. */
   aside?: RestoreTarget
-  /** Where the server goes from there once it is in its place. */
+  /** Where recovery continues to after the staged directory has replaced the data directory. */
   live?: { stop: Stop; timeline: number; target: TargetTimeline }
   /** The last segment that has to be replayed. */
   newest?: string
   segmentBytes: number
 }
 
-/** Throws TARGET_OUT_OF_RANGE, TARGET_AMBIGUOUS. */
+/**
+ * Resolves the target of a restore in place. Without `to`, the target is the restore point of the recovery point.
+ * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
+ * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
+ */
 export async function endingOf(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: RestoreTarget | undefined): Promise<Ending> {
   if (!to?.latest) {
     const aside = to && { ...to, timeline: to.timeline ?? (await timelineTo(engine, manifest, to)) }
@@ -40,7 +44,7 @@ export async function endingOf(engine: Pick<WalArchive, 'archive'>, manifest: Ma
   }
 }
 
-/** Where a moment is on several that differ there, the newest of them has what the cluster went through. */
+/** Returns the timeline for a target. If several timelines qualify, picks the newest, because the cluster actually followed it. */
 async function timelineTo(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: RestoreTarget): Promise<number> {
   return planStop(engine, manifest, to).then(
     ({ timeline }) => timeline,
@@ -51,7 +55,7 @@ async function timelineTo(engine: Pick<WalArchive, 'archive'>, manifest: Manifes
   )
 }
 
-/** Of those that left the point's own after its mark. */
+/** Returns the newest timeline that branched off after the restore point, or the timeline of the backup if there is none. */
 async function newestTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest): Promise<number> {
   const archive = await engine.archive(manifest.consistency.systemId)
   const base = baseOf(manifest)

@@ -1,10 +1,10 @@
-/** What is under way at a data directory: a file beside it says so, and outlives a crash of the machine like the renames do. */
 import { readJson, removeDurably, writeDurably } from '../../storage/durable.ts'
 
+/** Record of a directory swap in progress. It is stored next to the data directory and survives a crash of the machine. */
 export interface Under {
-  /** `<folder>/<inode>` of the copy, as restoreAside gave it. */
+  /** `<directory>/<inode>` of the staged cluster, as returned by `stageRestore`. */
   made: string
-  /** Where the old cluster goes; the same at each try. */
+  /** Path that the old cluster is renamed to. All attempts use the same path. */
   kept: string
 }
 

@@ -1,4 +1,7 @@
-/** The data directory of a source on its own host: whose cluster is there, and whether a server works on it. */
+/**
+ * Inspects the data directory that a restore in place replaces: which cluster it holds, whether a server uses it, and whether a swap is in
+ * progress.
+ */
 import { lstat, readdir, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -17,7 +20,7 @@ export interface LivePlace {
   connection: string
 }
 
-/** Why a restore takes the place of nothing here, as what to do about it. */
+/** Returns a hint on what to configure if the source cannot be restored in place, and undefined if it can. */
 export function placeless({ dataDir, stanza }: PhysicalSourceConfig): string | undefined {
   if (dataDir !== undefined) return undefined
   return `restore to a new instance; or set dataDir of the source of ${stanza}, and service.stop and service.start, like [systemctl, stop, postgresql@15-main]`
@@ -25,17 +28,21 @@ export function placeless({ dataDir, stanza }: PhysicalSourceConfig): string | u
 
 type Configured = Pick<PhysicalSourceConfig, 'dataDir' | 'service' | 'binDir' | 'osUser'>
 
+/** Builds the description of the cluster to replace from a source's configuration. */
 export function placeOf({ dataDir, service, binDir, osUser }: Configured, host: string, connection: string): LivePlace {
   return { host, dataDir: dataDir ?? '', service, binDir, osUser, connection }
 }
 
 export interface Found {
-  /** Undefined where there is no folder, or nothing in it. */
+  /** Undefined if the directory is missing or empty. */
   systemId?: string
   standby: boolean
 }
 
-/** Throws SOURCE_UNFIT where something is there that is no cluster, or cannot be renamed. */
+/**
+ * Identifies the cluster in the data directory.
+ * @throws SOURCE_UNFIT if the path is a link or a mount point, is fenced, or holds files that are not a cluster.
+ */
 export async function lookAt(place: LivePlace): Promise<Found> {
   const { dataDir } = place
   const found = await statOf(dataDir)
@@ -57,19 +64,22 @@ export async function lookAt(place: LivePlace): Promise<Found> {
   return { systemId: control['Database system identifier'] ?? 'unknown', standby: names.includes('standby.signal') }
 }
 
-/** Read by the version that the files are of. */
+/** Reads the control file with the pg_controldata version that matches the data directory. */
 export async function controlOf({ dataDir, binDir, osUser }: LivePlace): Promise<ControlData> {
   const programs = binDir ?? (await programsFor({ version: await versionOfFiles(dataDir), server: true }))
   return readControlData({ dataDir, binDir: programs, osUser })
 }
 
-/** Which cluster this is beyond doubt, whether it runs or not. */
+/** Returns `<host>:<dataDir>:<system identifier>`, which identifies the cluster whether or not it is running. */
 export async function fingerprintOf(place: LivePlace): Promise<string> {
   const systemId = (await lookAt(place)).systemId ?? (await setAside(place))
   return `${place.host}:${place.dataDir}:${systemId ?? 'absent'}`
 }
 
-/** Of the cluster that a restore left beside its place when it was killed between its two renames: it is the one that is meant. */
+/**
+ * Returns the system identifier of the old cluster if a restore was killed between its two renames. The confirmation still refers to that
+ * cluster.
+ */
 async function setAside(place: LivePlace): Promise<string | undefined> {
   const under = await begun(place.dataDir)
   return under && (await lookAt({ ...place, dataDir: under.kept })).systemId
@@ -79,7 +89,7 @@ export async function isRunning({ dataDir }: Pick<LivePlace, 'dataDir'>): Promis
   return (await processesIn(dataDir)).length > 0
 }
 
-/** Throws SOURCE_LOCKED while a server works on it. */
+/** Throws SOURCE_LOCKED if any process uses the data directory. */
 export async function requireStopped(place: LivePlace): Promise<void> {
   const [first] = await processesIn(place.dataDir)
   if (!first) return
@@ -97,7 +107,6 @@ export async function statOf(path: string) {
   })
 }
 
-/** An empty folder is none. */
 export async function isThere(path: string): Promise<boolean> {
   return (await statOf(path)) !== undefined && (await readdir(path)).length > 0
 }

@@ -1,9 +1,11 @@
-/** The replication slots and subscriptions that a restore in place affects, by name. */
 import { readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { withClient } from '../postgres-common/connect.ts'
 
-/** Slots are read from the files of the replaced cluster, which may be stopped or broken. Only a running server names subscriptions. */
+/**
+ * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of the replaced cluster,
+ * which may be stopped or damaged. Subscriptions can be listed only if the server is running.
+ */
 export async function replicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
   const slots = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
   const subscriptions = await withClient(connection, { timeoutMs: 5_000 }, async (client) => {

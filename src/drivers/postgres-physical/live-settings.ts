@@ -1,4 +1,3 @@
-/** What a filled copy needs to become the server: the configuration of its place, and for one start the settings of its recovery. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
@@ -10,7 +9,7 @@ import { recoverySettings, type Stop, type TargetTimeline } from './quarantine.t
 import { ownFirst, RESTORED_SETTINGS } from './restore.ts'
 
 const AUTO = 'postgresql.auto.conf'
-/** Where the server that is replaced has its own, in its data directory, they stay: ports, addresses, who may connect. */
+/** Files that are taken from the replaced data directory if they exist, to preserve ports, addresses and access rules. */
 const KEPT = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
 const OF_THE_COPY = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
 const BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
@@ -22,7 +21,10 @@ export interface Recovery {
   restoreCommand: string
 }
 
-/** `dir` has the copy in `data`; `live` is the folder whose place it takes. */
+/**
+ * Copies the configuration of the data directory `live` into the staged cluster in `<dir>/data`, adds the recovery settings and syncs to
+ * disk.
+ */
 export async function settle(dir: string, live: string, recovery: Recovery, osUser: string | undefined): Promise<void> {
   const data = join(dir, 'data')
   for (const name of OF_THE_COPY) await rm(join(data, name), { force: true })
@@ -31,11 +33,11 @@ export async function settle(dir: string, live: string, recovery: Recovery, osUs
       await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(live, name), join(data, name)] })
   const before = (await statOf(join(live, AUTO))) ? join(live, AUTO) : join(dir, RESTORED_SETTINGS)
   await write(data, `${withoutRecovery(await readFile(before, 'utf8'))}${blockOf(recovery)}`, osUser)
-  // The copy was made without waiting for the disk.
+  // The staged instance ran with `fsync = off`.
   await syncFileSystem(data)
 }
 
-/** After the recovery: as if it had never been told. */
+/** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
 export async function forgetRecovery(dataDir: string, osUser: string | undefined): Promise<void> {
   const text = await readFile(join(dataDir, AUTO), 'utf8')
   if (text.includes(BEGIN)) await write(dataDir, withoutRecovery(text), osUser)
@@ -52,7 +54,7 @@ async function write(dataDir: string, text: string, osUser: string | undefined):
   await renameDurably(staged, file)
 }
 
-/** Ours, what pgBackRest adds for a restore, and targets of an earlier one that somebody forgot. */
+/** Strips Holdfast's recovery block, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
 export function withoutRecovery(text: string): string {
   const own = new RegExp(`${BEGIN}\n[\\s\\S]*?${END}\n`, 'g')
   const lines = text
@@ -67,7 +69,8 @@ function blockOf({ stop, timeline, restoreCommand }: Recovery): string {
     ...recoverySettings(stop, timeline),
     recovery_target_action: 'promote',
     restore_command: restoreCommand,
-    // Nobody reads a state that is on its way, and limits of the source that were higher stop nothing.
+    // Clients must not read intermediate states. It also keeps recovery from stopping if the source had higher limits, such as
+    // `max_connections`.
     hot_standby: 'off',
     recovery_end_command: '',
     archive_cleanup_command: '',
@@ -77,8 +80,8 @@ function blockOf({ stop, timeline, restoreCommand }: Recovery): string {
 }
 
 /**
- * To PostgreSQL a command that fails looks like the end of the archive, where it would go on as a new primary without what
- * came after. Only "there is no such segment" (1) may end the replay; anything else ends the server (255).
+ * Builds a `restore_command` in which only exit code 1 (segment not found) ends replay. Every other failure exits with 255 and stops the
+ * server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without the remaining WAL.
  */
 export function guarded(fromArchive: string, ownWal: string | undefined): string {
   return `${ownFirst(ownWal)}${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`

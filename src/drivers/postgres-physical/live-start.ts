@@ -1,4 +1,4 @@
-/** The server of a data directory, stopped and started by the commands of its source, and seen to take writes. */
+/** Stops and starts the live server with the source's `service` commands, and waits until it accepts writes. */
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { signalAll } from '../../process/in-folder.ts'
@@ -12,17 +12,20 @@ import { controlOf, isRunning, type LivePlace, requireStopped, statOf } from './
 const COMMAND_MS = 300_000
 const ENDING_MS = 120_000
 const DAY_MS = 24 * 3600 * 1000
-/** A start command may answer before its server is there. */
+/** How long to wait for a server process. A start command may return before the server has started. */
 const APPEARING_MS = 30_000
-/** A server that has ended its recovery is asked so long, for sessions that fill it up, or an address that moves. */
+/** How long to retry connecting after recovery has ended. All connection slots may be taken, or the address may still be moving. */
 const ANSWERING_MS = 10_000
-/** It answers so until it has ended its recovery. */
+/** SQLSTATE with which the server rejects connections until recovery has ended. */
 const STARTING_UP = '57P03'
 
-/** Throws SOURCE_LOCKED where a server still works there afterwards. */
+/**
+ * Stops the server. If the source has no `service`, only checks that the server is stopped.
+ * @throws SOURCE_LOCKED if a process still uses the data directory.
+ */
 export async function stopServer(place: LivePlace, signal: AbortSignal): Promise<void> {
   if (!place.service) return requireStopped(place)
-  // Of a server in another container no process is seen: there its own file says that it ended.
+  // The processes of a server in another container are not visible. In that case, wait until postmaster.pid is removed.
   const elsewhere = !(await isRunning(place)) && (await answers(place))
   await call(place.service.stop, signal)
   const gone = async () => !(await isRunning(place)) && !(elsewhere && (await statOf(`${place.dataDir}/postmaster.pid`)))
@@ -37,23 +40,28 @@ export interface Writable {
   lsn: string
 }
 
-/** It runs and has ended its recovery, so that others may write to it; but this is what its address said. */
+/**
+ * The server runs and has finished recovery, so clients may be writing to it, but Holdfast could not confirm that. `unseen` is the reason.
+ */
 export interface Unseen {
   unseen: string
 }
 
 export type Started = Writable | Unseen
 
-/** PostgreSQL removes the signal before it takes writes, and a copy that was filled has it. */
+/** Returns true if recovery.signal is gone. A staged cluster has this file, and PostgreSQL removes it before it accepts writes. */
 export async function recovered(dataDir: string): Promise<boolean> {
   return (await statOf(join(dataDir, 'recovery.signal'))) === undefined
 }
 
-/** Resolves once the server of this place takes writes, its recovery included. Throws where it does not stay up. */
+/**
+ * Starts the server and waits until it has finished recovery and accepts writes.
+ * @throws PROCESS_FAILED if the server does not stay up.
+ */
 export async function startServer(place: LivePlace, systemId: string | undefined, context: DriverContext): Promise<Started> {
   const { signal, onProgress } = context
   if (!place.service) throw new Error('only a source with a service is started')
-  // A supervisor may call a long recovery a failed start: what counts is whether the server stays.
+  // A supervisor may report a long recovery as a failed start, so the command's failure counts only if the server does not stay up.
   const refused = await call(place.service.start, signal).then(
     () => undefined,
     (error: unknown) => (signal.aborted ? Promise.reject(error) : messageOf(error)),
@@ -80,12 +88,12 @@ export async function startServer(place: LivePlace, systemId: string | undefined
   )
 }
 
-/** Some server at the address of this one. */
+/** Returns true if any server answers at the cluster's address. */
 async function answers({ connection }: LivePlace): Promise<boolean> {
   return withClient(connection, {}, async (client) => (await client.query('select 1')).rowCount === 1).catch(() => false)
 }
 
-/** Why it is not seen to take writes. */
+/** Reason why write access could not be confirmed. `mayPass` is true if the reason may be temporary. */
 interface Refusal {
   why: string
   mayPass: boolean
@@ -94,7 +102,7 @@ interface Refusal {
 
 const ELSEWHERE: Refusal = { why: 'another server answers at its address', mayPass: true }
 
-/** Where it stands, or why it takes no writes. Another server that answers at this address counts for nothing. */
+/** Returns the server's WAL position if it accepts writes, or the reason why not. Fails if a different server answers at the address. */
 async function writable(place: LivePlace, systemId: string | undefined): Promise<Writable | Refusal> {
   return withClient(place.connection, {}, async (client) => {
     const { rows } = await client.query<{ system: string; recovering: boolean; checkpoint: string }>(
@@ -106,7 +114,7 @@ async function writable(place: LivePlace, systemId: string | undefined): Promise
       return { why: `the server that answers is of database system ${row?.system}`, mayPass: true }
     if (row?.recovering !== false) return { why: 'the server that answers is in recovery', mayPass: true }
     if (row.checkpoint !== (await checkpointOf(place))) return ELSEWHERE
-    // Gives a transaction its number, which is a write.
+    // Assigning a transaction ID tests write access.
     await client.query('select txid_current()')
     const { rows: at } = await client.query<Writable>(
       `select ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int as timeline, pg_current_wal_lsn()::text as lsn`,
@@ -115,7 +123,10 @@ async function writable(place: LivePlace, systemId: string | undefined): Promise
   }).catch(refusalOf)
 }
 
-/** Of this folder itself: one that was promoted elsewhere, or goes on in the folder set aside, has the same system identifier. */
+/**
+ * Reads the latest checkpoint from the data directory. The system identifier is not enough to recognize the server, because a promoted
+ * standby and the replaced cluster have the same identifier.
+ */
 async function checkpointOf(place: LivePlace): Promise<string | undefined> {
   return (await controlOf(place))['Latest checkpoint location']
 }
@@ -125,7 +136,7 @@ function refusalOf(error: unknown): Refusal {
   return { why: messageOf(error), mayPass: retryable, startingUp: details['sqlstate'] === STARTING_UP }
 }
 
-/** It reads its configuration again. */
+/** Makes a running server reload its configuration. */
 export async function reload({ dataDir }: LivePlace): Promise<void> {
   const running = await runningInstance(dataDir)
   if (running) signalAll([{ pid: running.pid, cwd: dataDir, name: 'postgres' }], 'SIGHUP')

@@ -1,6 +1,7 @@
 /**
- * Two renames put a filled copy in the place of the cluster. What is under way stands in a file beside the data directory,
- * so that a second try goes on where a killed one stopped, and an undo puts the old one back and starts it.
+ * Replaces the data directory with a staged cluster in two renames.
+ *
+ * A journal next to the data directory lets a retry resume after a killed attempt, and lets a rollback reinstate and start the old cluster.
  */
 import { rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -15,21 +16,21 @@ import { isThere, type LivePlace, statOf } from './live-place.ts'
 import { call, recovered, type Started, startServer, stopServer } from './live-start.ts'
 
 export interface Exchange {
-  /** As restoreAside gave it: nothing else is swapped in. */
+  /** `<directory>/<inode>` of the staged cluster, as returned by `stageRestore`. No other directory is accepted. */
   made: string
-  /** Throws unless the cluster is the one that was confirmed. */
+  /** Throws if the cluster differs from the confirmed fingerprint. */
   confirmed(): Promise<void>
-  /** Throws where this try was given up. */
+  /** Throws if this attempt is stale. */
   stillWanted?(): Promise<void>
 }
 
 export interface Exchanged {
   kept?: string
-  /** Not where the source has no service: somebody else starts it. */
+  /** Missing if the source has no `service`. The operator starts the server then. */
   started?: Started
 }
 
-/** Puts the copy in the place. Found done, it only starts the server, where an earlier try did not see it take writes. */
+/** Stops the server, swaps the directories and starts the server. If an earlier attempt already swapped them, only starts the server. */
 export async function exchange(place: LivePlace, manifest: Manifest, wanted: Exchange, context: DriverContext): Promise<Exchanged> {
   const { dataDir } = place
   const [folder = '', inode] = wanted.made.split('/')
@@ -46,7 +47,7 @@ export async function exchange(place: LivePlace, manifest: Manifest, wanted: Exc
     context.onProgress({ phase: 'stop the server' })
     await wanted.stillWanted?.()
     await stopServer(place, context.signal)
-    // Another try may have done it while this one was frozen.
+    // Check again, because another attempt may have done the swap while this attempt was suspended.
     if (!(await isCopy(dataDir, inode))) await replaced(dataDir, copy, kept)
   }
   const kept = (await begun(dataDir))?.kept ?? (await keptOf(dataDir, manifest))
@@ -54,7 +55,11 @@ export async function exchange(place: LivePlace, manifest: Manifest, wanted: Exc
   return { ...((await statOf(kept)) && { kept }), ...(started && { started }) }
 }
 
-/** Throws SOURCE_LOCKED where a server was started on the old one before it was away: it would go on there, at the same address. */
+/**
+ * Renames the old cluster to `kept` and the staged cluster to `dataDir`.
+ * @throws SOURCE_LOCKED if a server was started on the old cluster before the rename. It would keep serving the old data at the same
+ *   address.
+ */
 async function replaced(dataDir: string, copy: string, kept: string): Promise<void> {
   if (await isThere(dataDir)) await renameDurably(dataDir, kept)
   const [first] = await processesIn(kept)
@@ -73,7 +78,7 @@ async function replaced(dataDir: string, copy: string, kept: string): Promise<vo
   await renameDurably(copy, dataDir)
 }
 
-/** Nothing is under way any more. What the copy's folder still has goes, but for a recovery that is yet to come. */
+/** Removes the journal and the staging directory. Without `service` the staging directory stays, because the pending recovery needs it. */
 export async function ended(place: LivePlace, made: string): Promise<void> {
   await forget(place.dataDir)
   await unlinkShortPath(asideOf(place.dataDir, made))
@@ -82,7 +87,7 @@ export async function ended(place: LivePlace, made: string): Promise<void> {
 
 export const asideOf = (dataDir: string, made: string): string => join(dirname(dataDir), made.split('/')[0] ?? '')
 
-/** Undoes what an exchange began and did not end. Harmless where none did, and after the new one may have taken writes. */
+/** Rolls back an unfinished swap. Does nothing if no swap is in progress, and keeps the new cluster if it may have accepted writes. */
 export async function putBack(place: LivePlace, { signal, onProgress }: DriverContext): Promise<void> {
   const { dataDir } = place
   const under = await begun(dataDir)
@@ -93,7 +98,7 @@ export async function putBack(place: LivePlace, { signal, onProgress }: DriverCo
     if (await recovered(dataDir)) return forget(dataDir)
     await stopServer(place, signal)
     if (!(await isNew())) return
-    // Its recovery may have ended until it was stopped: then it stays, and is started again.
+    // Recovery may have finished just before the stop. In that case the new cluster stays and is started again.
     if (!(await recovered(dataDir))) await renameDurably(dataDir, join(asideOf(dataDir, under.made), 'data'))
   }
   const old = await isThere(under.kept)
@@ -102,7 +107,7 @@ export async function putBack(place: LivePlace, { signal, onProgress }: DriverCo
   await forget(dataDir)
 }
 
-/** Notes where the old cluster goes before anything is touched. */
+/** Checks the confirmation and writes the journal before anything is changed. Returns the path for the old cluster. */
 async function prepared(place: LivePlace, manifest: Manifest, wanted: Exchange, under: Under | undefined): Promise<string> {
   const { dataDir } = place
   if (!under || !(await isThere(under.kept))) await wanted.confirmed()
@@ -127,7 +132,7 @@ async function freeName(dataDir: string, manifest: Manifest): Promise<string> {
   }
 }
 
-/** The last that a restore of this point set aside. */
+/** Returns the path of the cluster that the latest restore of this recovery point replaced. */
 async function keptOf(dataDir: string, manifest: Manifest): Promise<string> {
   for (let again = 1; ; again += 1) {
     if (!(await statOf(keptName(dataDir, manifest, again + 1)))) return keptName(dataDir, manifest, again)

@@ -1,6 +1,8 @@
 /**
- * A restore in the place of the cluster, or onto a host that has none: filled and compared beside its data directory, then
- * swapped by two renames. The server itself ends the recovery, so that its new timeline is archived from the beginning.
+ * Restores a cluster in place, or onto a host that has no cluster yet.
+ *
+ * The backup is staged and verified next to the data directory, and then swapped in. The live server finishes the recovery, so that its new
+ * timeline is archived from the start.
  */
 import { mkdir, readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -30,16 +32,17 @@ import { verifyPhysical } from './verify.ts'
 
 export interface LiveOn {
   place: LivePlace
-  /** This host's. */
+  /** The engine as configured on this host. */
   engine: Pick<RestoreEngine, 'archive' | 'hasWal' | 'tablespaces' | 'serveWal'>
   restoring(manifest: Manifest, source: ArtifactSource): Promise<Restoring>
   assertions: readonly UserAssertion[]
 }
 
-/** In the folder of a copy: how its recovery is to end. */
+/** File in the staging directory that stores the `InPlaceRecoveryTarget`. */
 const ENDING_FILE = 'holdfast-ending.json'
 const QUIET: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
 
+/** Creates the check, stage, commit and rollback steps of a restore in place, for both physical drivers. */
 export function createLive(on: LiveOn): LiveRestore {
   return {
     fingerprint: () => fingerprintOf(on.place),
@@ -93,7 +96,7 @@ async function requireCluster(place: LivePlace, manifest: Manifest, confirm: str
   })
 }
 
-/** After an upgrade the commands of the source start the new programs, which do not read the old files. */
+/** Rejects a backup from another major version. After an upgrade, the `service` commands start binaries that cannot read the old files. */
 async function requireVersion({ dataDir }: LivePlace, { source, id, versions }: Manifest): Promise<void> {
   const live = await versionOfFiles(dataDir)
   const taken = versions['postgresql']
@@ -117,7 +120,7 @@ async function restoreAside(
   await mkdir(dirname(dataDir), { recursive: true, mode: 0o755 })
   await putBack(place, context)
   await removeAsides(place, manifest)
-  // A name of this try's own: an earlier one that was frozen and thaws goes on writing to a folder that has gone.
+  // Each attempt uses its own directory name, so that a stale attempt that resumes cannot write into the new staging directory.
   const dir = `${asidePrefix(dataDir, manifest)}${crypto.randomUUID().slice(0, 4)}`
   try {
     const ending = await endingOf(on.engine, manifest, chosen(choice))
@@ -159,7 +162,7 @@ async function requireEqual(
   )
 }
 
-/** The files of the replaced cluster are where theirs would be. */
+/** Rejects backups with external tablespaces, because the replaced cluster's files occupy their locations. */
 async function refuseTablespaces(engine: LiveOn['engine'], manifest: Manifest): Promise<void> {
   const [first] = await engine.tablespaces(backupOf(manifest).label)
   if (first === undefined) return
@@ -214,7 +217,10 @@ async function finish(on: LiveOn, place: LivePlace, made: string, { kept, starte
   }
 }
 
-/** The log names their folders, where the replaced cluster has its files: replay made them in the data directory. */
+/**
+ * Warns about tablespaces created after the backup. The replaced cluster occupies the locations in the WAL, so replay created them inside
+ * the data directory.
+ */
 async function movedTablespaces(dataDir: string): Promise<string[]> {
   const found = await readdir(join(dataDir, 'pg_tblspc'))
   return found.map(
@@ -239,7 +245,7 @@ async function lacking(
   ]
 }
 
-/** Where the new timeline left the old one, against the end of the archive. */
+/** Warns if the new timeline branched off before the end of the archive. */
 async function short({ dataDir }: LivePlace, { timeline }: Writable, ending: Ending | undefined): Promise<string[]> {
   if (ending?.newest === undefined) return []
   const file = join(dataDir, 'pg_wal', `${timeline.toString(16).toUpperCase().padStart(8, '0')}.history`)
@@ -254,7 +260,7 @@ async function short({ dataDir }: LivePlace, { timeline }: Writable, ending: End
   return last >= ending.newest ? [] : [`replay ended at ${lsn}, before the end of the archive, ${ending.newest}`]
 }
 
-/** A cluster that archives nothing has its last recoverable moment behind it. */
+/** Warns if the restored cluster does not archive WAL, because its new writes would not be recoverable. */
 async function unarchived({ engine }: LiveOn, { connection }: LivePlace, context: DriverContext): Promise<string[]> {
   return switchAndAwait(engine, connection, context).then(
     () => [],

@@ -1,4 +1,3 @@
-/** What the engine has of a point that references it, without reading it: the depth `list` of its proof. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import { referenceOf } from './bases.ts'
@@ -7,7 +6,10 @@ import type { PhysicalEngine } from './engine.ts'
 const LISTED = 'listed'
 const ABSENT = 'absent'
 
-/** The engine still lists the backup and those it needs, and its own manifest of it is the one that was recorded. */
+/**
+ * Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest. Implements the
+ * verification depth `list`, which reads no data files.
+ */
 export async function listReference(engine: PhysicalEngine, manifest: Manifest): Promise<Assertion[]> {
   const { label, needs, manifestDigest } = referenceOf(manifest)
   const { backups } = await engine.info()
@@ -20,7 +22,7 @@ function compare(name: string, expected: string, actual: string): Assertion {
   return { name, ok: expected === actual, expected, actual }
 }
 
-/** A manifest that is not there is a finding; a repository that does not answer is an error, and asked again. */
+/** A missing manifest fails the check. Other errors, such as an unreachable repository, are thrown so that the activity is retried. */
 async function digestOf(engine: PhysicalEngine, label: string): Promise<string> {
   try {
     return await engine.manifestDigest(label)

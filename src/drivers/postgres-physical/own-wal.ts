@@ -1,6 +1,8 @@
 /**
- * The WAL from the end of a backup to the mark after it, as artifacts of the point: with it the point reaches its mark, and
- * what was recorded there, also when the archive around it has expired. What lies before, the engine keeps with the backup.
+ * Stores the WAL between the end of a backup and its restore point as artifacts of the recovery point.
+ *
+ * The recovery point can then be restored and verified even after the surrounding WAL is pruned. pgBackRest retains the WAL up to the end
+ * of the backup.
  */
 import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -15,7 +17,12 @@ import type { WalArchive } from './engine.ts'
 
 const ROLE = 'wal'
 
-/** The segments after the one in which the backup ended, to the one that holds the mark. */
+/**
+ * Lists the segments after `walStop`, up to and including the segment that contains the restore point.
+ *
+ * @param lsn - End position of the restore point record, such as `0/16B3748`.
+ * @throws INTEGRITY if `walStop` is not a segment name.
+ */
 export function segmentsToMark(walStop: string, mark: string, segmentBytes = DEFAULT_SEGMENT_BYTES): string[] {
   const stop = parseSegmentName(walStop, segmentBytes)
   if (!stop) throw new HoldfastError('INTEGRITY', `"${walStop}" is not the name of a WAL segment`, { object: walStop })
@@ -25,7 +32,7 @@ export function segmentsToMark(walStop: string, mark: string, segmentBytes = DEF
   )
 }
 
-/** Whether a restore of the point stops where its proof does, with no WAL but its own and its backup's. */
+/** Returns true if the recovery point can reach its restore point with only its bundled WAL and the WAL retained with its backup. */
 export function hasOwnWal({ reference, consistency, artifacts }: Manifest): boolean {
   const { restorePoint, lsn } = consistency
   if (!reference || !restorePoint || !lsn) return true
@@ -46,7 +53,7 @@ export interface Workplace {
 const prefixOf = ({ engine }: Workplace, id: string) => `holdfast-wal-${engine.stanza}-${id}-`
 const rootOf = ({ scratchDir }: Workplace) => scratchDir ?? tmpdir()
 
-/** Takes the segments from the archive into the point, one after the other. */
+/** Copies the segments from the archive into the recovery point, one at a time. */
 export async function storeOwnWal(
   on: Workplace,
   wanted: string[],
@@ -78,13 +85,13 @@ export async function storeOwnWal(
   return stored
 }
 
-/** What a try left that was killed. */
+/** Removes the scratch directories that killed attempts left behind. */
 export async function removeLeftWal(on: Workplace, id: string): Promise<void> {
   const root = rootOf(on)
   for (const name of await readdir(root).catch(() => [])) if (name.startsWith(prefixOf(on, id))) await removeOwnFolder(join(root, name))
 }
 
-/** Lays the segments out in a folder of a copy. */
+/** Downloads the bundled segments into `dir` for a restore. */
 export async function layOutOwnWal({ artifacts }: Manifest, source: ArtifactSource, dir: string, osUser?: string): Promise<void> {
   await makeFolder(dir, osUser)
   const user = postgresUser(osUser)

@@ -1,4 +1,3 @@
-/** The WAL archive of a pgBackRest stanza. */
 import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -14,7 +13,7 @@ export function archiveMethods(
   osUser: string | undefined,
 ): Pick<PhysicalEngine, 'archiveGet' | 'hasWal' | 'archive' | 'segmentBytes'> {
   const found = new Map<string | undefined, number>()
-  /** The folder of the newest cluster by default: after an upgrade of the stanza there are several. */
+  /** Returns the archive directory of a database system, by default the newest. An upgraded stanza has several. */
   async function folder(systemId?: string): Promise<string | undefined> {
     if (systemId !== undefined) {
       const name = (await info()).archives[systemId]
@@ -31,7 +30,10 @@ export function archiveMethods(
     return exitCode === 0
   }
 
-  /** The positions of backups tell it, unless all began in the first segment after a multiple of 4 GiB: then a segment itself does. */
+  /**
+   * Derives the segment size from the start positions of the backups. That is ambiguous if all of them started in the first segment after a
+   * multiple of 4 GiB, so the fallback is to download a segment.
+   */
   async function findSegmentBytes(of?: string): Promise<number | undefined> {
     const { backups, systemId } = await info()
     const own = backups.filter((backup) => backup.systemId === (of ?? systemId))

@@ -1,4 +1,7 @@
-/** Running pgBackRest: always as the operating system user of the cluster, with messages on stderr, and no secret in argv. */
+/**
+ * Runs pgBackRest commands and parses their output. Commands run as the cluster's operating system user and have no secrets in their
+ * arguments.
+ */
 import type { Readable } from 'node:stream'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
@@ -25,11 +28,11 @@ export interface Caller {
   /** Options that every command of this stanza needs. */
   base: readonly string[]
   call(name: string, args: string[], options?: RunOptions & { operands?: string[] }): Promise<RunResult>
-  /** Files below a path of the repository. */
+  /** Lists the files below a path of the repository. */
   list(path: string, args?: string[]): Promise<ListedFile[]>
-  /** Runs to its end with a line for each file on its output, which say how far it is. */
+  /** Runs a command to completion and reports progress from its per-file log lines. */
   watch(name: string, args: string[], watcher: Watcher, cwd?: string): Promise<void>
-  /** Hands on what it prints; not for what must not be read in part. */
+  /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */
   stream(name: string, args: string[], operands: string[], read: (stream: Readable) => Promise<void>): Promise<void>
 }
 
@@ -78,7 +81,7 @@ export function createCaller({ configFile, stanza, osUser }: PgbackrestOptions):
 
 const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 
-/** `backup file /data/base/1/2 (8KB, 12.34%) checksum …`, and the same for a restore. */
+/** Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same format. */
 async function follow(stdout: Readable, { phase, onProgress }: Watcher): Promise<void> {
   let bytes = 0
   for await (const line of linesOf(stdout)) {
@@ -90,7 +93,7 @@ async function follow(stdout: Readable, { phase, onProgress }: Watcher): Promise
   }
 }
 
-/** Unlike readline's, this ends with the error of the stream. */
+/** Yields the lines of a stream. Unlike `readline`, it throws if the stream fails. */
 export async function* linesOf(stream: Readable): AsyncGenerator<string> {
   let rest = ''
   for await (const chunk of stream.setEncoding('utf8')) {

@@ -1,4 +1,4 @@
-/** Reading a pgBackRest configuration, and writing one for another host from what a manifest holds. */
+/** Reads a pgBackRest configuration file, and generates one from a manifest for a restore on another host. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Reference } from '../../core/records.ts'
@@ -7,7 +7,10 @@ import type { EngineRepository } from './engine.ts'
 
 export type Ini = Record<string, Record<string, string>>
 
-/** Sections and their keys. Throws CONFIG_INVALID where the file cannot be read; no value is in the message. */
+/**
+ * Parses the file into sections and keys.
+ * @throws CONFIG_INVALID if the file cannot be read. The message contains no configuration values.
+ */
 export async function readBackrestConfig(file: string): Promise<Ini> {
   const text = await readFile(file, 'utf8').catch((cause: unknown) => {
     throw new HoldfastError('CONFIG_INVALID', `Cannot read the pgBackRest configuration ${file}`, {
@@ -31,12 +34,12 @@ export function parseIni(text: string): Ini {
   return ini
 }
 
-/** What the configuration says for a stanza: its own section over the global one. */
+/** Returns the settings of a stanza. Its own section overrides the global section. */
 export function settingsOf(ini: Ini, stanza: string): Record<string, string> {
   return { ...ini.global, ...ini[stanza] }
 }
 
-/** What a manifest may say of the repository; everything else of `repo1-…` may be a secret or a matter of the host. */
+/** The `repo1-*` options that may be stored in a manifest. Other options may be secret or specific to the host. */
 const PUBLIC = [
   'type',
   'path',
@@ -62,7 +65,7 @@ const PUBLIC = [
   'host-user',
 ]
 
-/** The public part of the first repository, by pgBackRest's own names. */
+/** Returns the non-secret options of the first repository, by their pgBackRest names. */
 export function repositoryOf(settings: Record<string, string>): EngineRepository {
   const found = PUBLIC.flatMap((name) => {
     const value = settings[`repo1-${name}`]
@@ -73,16 +76,22 @@ export function repositoryOf(settings: Record<string, string>): EngineRepository
 
 export interface FromReference {
   reference: Reference
-  /** Content of the artifact `passphrase`, where the point has one. */
+  /** Content of the artifact `passphrase`, if the recovery point has it. */
   passphrase?: string
-  /** Over what the manifest says: keys of the store, another path, another authority (`repo1-s3-key`, `repo1-path`, …). */
+  /** Options that override the manifest, such as credentials (`repo1-s3-key`), the path or the CA file. */
   settings?: Record<string, string>
-  /** Folder for the configuration, locks and logs. */
+  /** Directory for the configuration file, locks and logs. */
   dir: string
   osUser?: string | undefined
 }
 
-/** Writes a configuration that can restore the point on any host; resolves to its path. The file is 0600 of the engine's user. */
+/**
+ * Writes a pgBackRest configuration that can restore the recovery point on any host. The file has mode 0600 and belongs to the PostgreSQL
+ * user.
+ *
+ * @returns The path of the file.
+ * @throws KEY_MISSING if the repository is encrypted and no passphrase is given.
+ */
 export async function configFromReference({ reference, passphrase, settings, dir, osUser }: FromReference): Promise<string> {
   const repository = reference.repository as EngineRepository | undefined
   const cipher = repository?.['repo1-cipher-type'] ?? 'none'

@@ -1,4 +1,4 @@
-/** What pgBackRest's errors mean to an operator: its exit code is the number in brackets of its message. */
+/** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
 import { type ErrorCode, HoldfastError } from '../../core/errors.ts'
 
 interface Meaning {
@@ -9,7 +9,10 @@ interface Meaning {
   retryable?: boolean
 }
 
-/** The first that fits by its words or its exit code; causes that hide behind a general exit code come first. */
+/**
+ * The first rule that matches the message wins, and then the first that matches the exit code. Specific causes come first, because they can
+ * share a general exit code.
+ */
 const MEANINGS: Meaning[] = [
   {
     code: 'BUSY',
@@ -26,7 +29,7 @@ const MEANINGS: Meaning[] = [
   {
     code: 'KEY_WRONG',
     exits: [95],
-    // With another passphrase the info file decrypts to noise as often as it fails to decrypt.
+    // With a wrong passphrase, the info file either fails to decrypt or decrypts to garbage. Both happen about equally often.
     says: /CryptoError|unable to load info file[\s\S]*FormatError/,
     next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
   },
@@ -70,7 +73,7 @@ const MEANINGS: Meaning[] = [
   { code: 'CONFIG_INVALID', exits: [27, 31, 32, 37], next: 'correct the pgBackRest configuration of the source' },
 ]
 
-/** The error as one of Holdfast's, with pgBackRest's own words. Errors of other kinds are returned as they are. */
+/** Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are returned unchanged. */
 export function explained(error: unknown, object: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
   return meaningOf(error, object) ?? error
@@ -81,7 +84,7 @@ function meaningOf(error: HoldfastError, object: string): HoldfastError | undefi
   const exit = Number(error.details.exitCode ?? Number.NaN)
   const found = MEANINGS.find(({ says }) => says?.test(said)) ?? MEANINGS.find(({ exits }) => exits?.includes(exit))
   if (!found) return undefined
-  // Only the program's own sentences: not what decrypted to noise, nor a store's answer in XML.
+  // Keep only pgBackRest's own messages. Drop garbage from a wrong passphrase and XML responses of the object store.
   const words = said
     .split('\n')
     .map((line) => line.replace(/^.*?(?=ERROR|WARN)/, '').trim())
@@ -90,13 +93,14 @@ function meaningOf(error: HoldfastError, object: string): HoldfastError | undefi
     object,
     next: found.next,
     cause: error,
-    // Its local processes read the files of a backup, after the repository was opened.
+    // pgBackRest's `local-N` processes read the backup files after the repository has been opened, so an error from them indicates damaged
+    // data.
     details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(said) }) },
     ...(found.retryable === undefined ? {} : { retryable: found.retryable }),
   })
 }
 
-/** The same for a failure that pgBackRest reports without failing: `info` exits 0 with the message in its answer. */
+/** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
 export function reported(message: string, object: string): HoldfastError {
   const error = new HoldfastError('PROCESS_FAILED', `pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
   return meaningOf(error, object) ?? error

@@ -1,11 +1,10 @@
-/** What `pgbackrest --output=json info` and `repo-ls` answer, in the engine's words. */
 import { timelineOf } from '../../core/wal.ts'
 import type { BackupType, EngineBackup, EngineInfo } from './engine.ts'
 import { reported } from './pgbackrest-errors.ts'
 
-/** The annotation by which a retry finds the backup that an earlier try took. */
+/** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
 export const ANNOTATION = 'holdfast-id'
-/** On a backup whose point was given up, and that could not go at once. */
+/** Annotation of an orphaned backup that could not be removed immediately. */
 export const GIVEN_UP = 'holdfast-given-up'
 
 interface InfoBackup {
@@ -30,13 +29,17 @@ interface InfoStanza {
 }
 
 const TYPES = { full: 'full', incr: 'incremental', diff: 'differential' } as const satisfies Record<string, BackupType>
-/** pgBackRest's status: the stanza's path is missing, and its data is missing. A stanza without a backup is 2. */
+/** Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups has status 2. */
 const NO_STANZA = [1, 3]
 const OTHER = 99
 
-/** Throws what the repository's own failure means: `info` exits 0 also where it could read nothing. */
+/**
+ * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
+ * could read nothing.
+ */
 export function parseInfo(json: string, stanza: string): EngineInfo {
-  // System ids exceed what a JSON number of JavaScript holds. With a wrong passphrase a message quotes noise.
+  // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
+  // wrong passphrase.
   const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
   const stanzas = JSON.parse(text) as InfoStanza[]
   const found = stanzas.find(({ name }) => name === stanza)
@@ -54,7 +57,7 @@ export function parseInfo(json: string, stanza: string): EngineInfo {
   }
 }
 
-/** A backup taken offline has no WAL and no position: it is none for Holdfast. */
+/** Converts one backup. Skips offline backups, because they have no WAL position. */
 function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
   const { archive, lsn, info, timestamp } = backup
   if (!lsn || !archive.start || !archive.stop) return []
@@ -88,7 +91,7 @@ export interface ListedFile {
   storedAt: string
 }
 
-/** The files of `repo-ls --recurse --output=json`. */
+/** Parses the output of `repo-ls --output=json` and returns the files. */
 export function parseListing(json: string): ListedFile[] {
   const entries = JSON.parse(json) as Record<string, { type: string; size?: number; time?: number }>
   return Object.entries(entries).flatMap(([path, { type, size, time }]) =>
@@ -96,7 +99,7 @@ export function parseListing(json: string): ListedFile[] {
   )
 }
 
-/** The whole segment that an archived file holds: `<wal>-<sha1>[.lz4]`; partial, history and backup files are none. */
+/** Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history files. */
 export function walOf(path: string): string | undefined {
   return /(?:^|\/)([0-9A-F]{24})-[0-9a-f]{40}(?:\.[a-z0-9]+)?$/.exec(path)?.[1]
 }

@@ -1,7 +1,7 @@
-/** pgBackRest's `verify`: it exits 0 whatever it finds, so only its words tell. */
 import type { Verdict } from './engine.ts'
 import type { Caller } from './pgbackrest-call.ts'
 
+/** Runs `pgbackrest verify`. The command exits with 0 even if it finds damage, so the result is parsed from its output. */
 export async function verify({ call }: Caller, { signal, labels }: { signal: AbortSignal; labels?: readonly string[] }): Promise<Verdict> {
   const { stdout, stderr } = await call('verify', ['--output=text', '--verbose'], { signal })
   return parseVerify(stdout, stderr, labels)
@@ -10,15 +10,15 @@ export async function verify({ call }: Caller, { signal, labels }: { signal: Abo
 const BAD = /status: (error|invalid)|(missing|checksum invalid|size invalid|other): [1-9]|ERROR/
 
 /**
- * What is wrong with the repository; with `labels`, only what is wrong with these backups, with the archive and with the
- * repository at large. A backup that it says nothing good of is a problem.
+ * Extracts the problems from the output of `pgbackrest verify`. With `labels`, ignores problems of other backups, and reports each listed
+ * backup that the output does not call valid.
  */
 export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): Verdict {
   const lines = inSections(stdout)
   const bad = lines.filter(({ text }) => BAD.test(text))
   const ofOthers = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
   const valid = lines.flatMap(({ backup, text }) => (backup !== undefined && /, status: valid\b/.test(text) ? [backup] : []))
-  // The whole is called bad for the sake of another backup too.
+  // The overall status is also `error` if only an unrelated backup is damaged.
   const counted = bad.filter((line) => !ofOthers.includes(line) && !(ofOthers.length > 0 && line.text === 'status: error'))
   const problems = [
     ...counted.map(({ text }) => text),
@@ -31,7 +31,7 @@ export function parseVerify(stdout: string, stderr: string, labels?: readonly st
   return { ok: problems.length === 0 && whole, problems }
 }
 
-/** Each line with the backup that it is about; none for the archive and the whole. */
+/** Tags each line with the backup that it describes. Lines about the archive or the whole stanza have no tag. */
 function inSections(stdout: string): { text: string; backup?: string }[] {
   let backup: string | undefined
   return stdout.split('\n').map((line) => {

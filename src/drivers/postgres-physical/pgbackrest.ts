@@ -1,4 +1,4 @@
-/** The engine on pgBackRest. It expires nothing by itself, whatever its configuration says. */
+/** Implements `PhysicalEngine` with pgBackRest. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
@@ -12,6 +12,9 @@ import { verify } from './pgbackrest-verify.ts'
 
 const TYPE = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
+/**
+ * Creates the engine for one stanza. It ignores the retention settings in the pgBackRest configuration and expires backups only on request.
+ */
 export function createPgbackrest(options: PgbackrestOptions): PhysicalEngine {
   const caller = createCaller(options)
   const { call, stanza } = caller
@@ -63,27 +66,27 @@ async function takeBackup(
 }
 
 /**
- * A newer full backup was there and is expired: pgBackRest remembers its label, and as an incremental's begins with that
- * of the older full, it would refuse every one until the next full backup.
+ * Detects a failure that follows the expiry of the newest full backup. pgBackRest requires each label to sort after the expired label, but
+ * an incremental label starts with the label of the older full backup. All incremental backups then fail until the next full backup.
  */
 function buildsOnTooOld(error: unknown): boolean {
   return error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
 }
 
-/** Locks and logs of its own: a restore beside a live cluster takes nothing of the live one's. */
+/** A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host. */
 const ownPaths = (workDir: string) => [`--lock-path=${workDir}/lock`, `--log-path=${workDir}/log`]
 
-/** What a configuration may say for restores of the live cluster: links and tablespaces that lead to where that has its files. */
+/** Resets link and tablespace mappings from the configuration, which would point at the files of the live cluster. */
 const NOTHING_OUTSIDE = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
 async function restoreFiles({ watch }: Caller, { label, dataDir, workDir, ...watcher }: EngineRestore): Promise<void> {
-  // It clears the spool of its stanza: the default one is the live cluster's, and closed to other users.
+  // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
   const own = [...ownPaths(workDir), `--spool-path=${workDir}/spool`]
   const place = [`--pg1-path=${dataDir}`, `--tablespace-map-all=${workDir}/tablespaces`, ...NOTHING_OUTSIDE, ...own]
   await watch('restore', [`--set=${label}`, '--type=default', '--archive-mode=off', ...place], { phase: 'restore', ...watcher }, workDir)
 }
 
-// Not asynchronous: the process that fetches ahead would outlive the copy.
+// Asynchronous mode is off, because its prefetching process would outlive the restored instance.
 function restoreCommand({ base }: Caller, { dataDir, workDir }: { dataDir: string; workDir: string }): string {
   const words = [
     'pgbackrest',
@@ -97,19 +100,19 @@ function restoreCommand({ base }: Caller, { dataDir, workDir }: { dataDir: strin
   return `${words.map(quoted).join(' ')} %f "%p"`
 }
 
-/** A word of the shell command that PostgreSQL runs, in which `%` is its own. */
+/** Quotes a word for the shell, and escapes `%`, which PostgreSQL expands in `restore_command`. */
 function quoted(word: string): string {
   return shellWord(word.replaceAll('%', '%%'))
 }
 
-/** So many are kept that `expire` removes none by a rule of the configuration. */
+/** Retention limits high enough that `expire` never removes a backup because of the configuration file. */
 const KEEP = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
 
 function expiryMethods(
   { call }: Caller,
   info: () => Promise<EngineInfo>,
 ): Pick<PhysicalEngine, 'expire' | 'expireWal' | 'dependentsOf' | 'giveUp'> {
-  /** By the engine's own list: what is no recovery point depends on others just the same. */
+  /** Uses pgBackRest's own list, because backups without a recovery point have dependencies too. */
   const dependentsOf = async (label: string) =>
     (await info()).backups.filter(({ needs }) => needs.includes(label)).map((backup) => backup.label)
   return {
@@ -120,7 +123,7 @@ function expiryMethods(
     async expire(label) {
       const { backups } = await info()
       if (!backups.some((backup) => backup.label === label)) return
-      // pgBackRest would remove them too, without a word.
+      // pgBackRest would silently remove the dependent backups as well.
       const dependents = await dependentsOf(label)
       if (dependents.length > 0) {
         throw new HoldfastError(

@@ -1,4 +1,4 @@
-/** Looking at a cluster before a physical backup: nothing is changed, each finding says what to do. */
+/** Read-only checks of a cluster before a physical backup. */
 import { seconds } from '../../core/duration.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { Preflight } from '../driver.ts'
@@ -45,6 +45,7 @@ export interface Server {
   bytes: number
 }
 
+/** Reads the version, system identifier, checksum setting and total size in bytes of the cluster. */
 export async function describeServer(client: Client): Promise<Server> {
   const { rows } = await client.query<{ version: string; systemId: string; checksums: boolean; bytes: string }>(`
     select current_setting('server_version') as version, current_setting('data_checksums')::bool as checksums,
@@ -53,7 +54,7 @@ export async function describeServer(client: Client): Promise<Server> {
   return { ...row, bytes: Number(row.bytes) }
 }
 
-/** A stanza of another cluster would take this one's WAL for a stranger's. */
+/** Checks that the stanza exists and belongs to this cluster. The stanza of another cluster would reject its WAL. */
 function stanzaFinding(info: EngineInfo, systemId: string, stanza: string): Found {
   const base = { name: 'stanza', required: true }
   if (!info.exists)
@@ -75,6 +76,7 @@ function stanzaFinding(info: EngineInfo, systemId: string, stanza: string): Foun
   return { ...base, ok: true, detail: `the stanza ${stanza} holds ${info.backups.length} backups, ${full} of them full` }
 }
 
+/** Returns an optional check that data checksums are enabled. */
 export function checksumFinding(on: boolean): Found {
   return on
     ? { name: 'data_checksums', required: false, ok: true, detail: 'data checksums are on' }
@@ -88,7 +90,10 @@ export function checksumFinding(on: boolean): Found {
       }
 }
 
-/** Without the end of the segment a backup is no point; without the others its proof says less. */
+/**
+ * Checks the role's privileges on the backup functions. Only `pg_switch_wal` is required. Without the other functions, a verification
+ * checks less.
+ */
 export async function rightsFindings(client: Client, barrier: boolean): Promise<Found[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
   const { rows } = await client.query<{ name: string; may: boolean }>(
@@ -105,7 +110,10 @@ export async function rightsFindings(client: Client, barrier: boolean): Promise<
   }))
 }
 
-/** What decides the order of text in indexes: restored on a system with others, they are silently wrong. */
+/**
+ * Returns the versions of extensions and collations. Restoring with other collation versions changes the sort order and silently
+ * invalidates text indexes.
+ */
 export async function contentVersions(client: Client): Promise<Record<string, string>> {
   const { rows } = await client.query<{ name: string; version: string }>(`
     select 'extension ' || extname as name, extversion as version from pg_extension

@@ -1,26 +1,33 @@
-/** The settings of a restored copy: only its own, so that nothing of the source's reaches out from it. */
+/**
+ * PostgreSQL settings for a restored instance: the recovery target, the limits required by the control file, and isolation from the
+ * source's configuration.
+ */
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { RestoreTarget } from '../driver.ts'
 import { giveTo, postgresUser } from '../postgres-common/folder.ts'
 
-/** Where replay is to stop: a target, the end of the backup (`immediate`), or at a position that was marked. */
+/** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
 export type Stop = RestoreTarget | { immediate: true }
 
-/** PostgreSQL accepts a number above 1 only with its history file; `current`, the timeline of the backup, needs none. */
+/**
+ * Value of `recovery_target_timeline`. PostgreSQL accepts a number above 1 only if its history file exists. `current`, the timeline of the
+ * backup, needs no history file.
+ */
 export type TargetTimeline = number | 'current'
 
-/** PostgreSQL's own words for the stop. */
+/** Returns the `recovery_target*` settings that pause replay at `stop`. */
 export function recoverySettings(stop: Stop, timeline: TargetTimeline): Record<string, string> {
   return { ...targetSettings(stop), recovery_target_timeline: String(timeline), recovery_target_action: 'pause' }
 }
 
 function targetSettings(stop: Stop): Record<string, string> {
   if ('immediate' in stop) return { recovery_target: 'immediate' }
-  // As given, with its offset: a Date would cut it to milliseconds. Names of zones, "Z" too, are not known that early.
+  // The time stays a string, because a Date would truncate it to milliseconds. PostgreSQL parses this setting before it knows time zone
+  // names, including "Z".
   if (stop.time !== undefined) return { recovery_target_time: stop.time.replace('T', ' ').replace(/Z$/, '+00') }
-  // A record that begins at the position is already beyond it: inclusive would replay that one too.
+  // A record that starts at the LSN is already past the target, and an inclusive target would replay it.
   if (stop.lsn !== undefined) return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: 'off' }
   if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
   if (stop.name !== undefined) return { recovery_target_name: stop.name }
@@ -29,8 +36,8 @@ function targetSettings(stop: Stop): Record<string, string> {
 }
 
 /**
- * Replaces postgresql.auto.conf, where ALTER SYSTEM and the engine write, so that a start by anybody follows these. The
- * source's postgresql.conf is not read at all: startInstance names an empty one.
+ * Replaces postgresql.auto.conf with `settings`, so that they apply however the instance is started. This discards the entries of ALTER
+ * SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
  */
 export async function writeSettings(dataDir: string, settings: Record<string, string>, osUser: string | undefined): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')
@@ -41,7 +48,7 @@ export async function writeSettings(dataDir: string, settings: Record<string, st
   if (user) await giveTo(user, file)
 }
 
-/** What a copy needs beside its recovery settings. */
+/** Settings of every restored instance, in addition to its recovery settings. */
 export const COPY_SETTINGS = {
   hot_standby: 'on',
   wal_level: 'replica',
@@ -49,7 +56,7 @@ export const COPY_SETTINGS = {
   log_timezone: 'UTC',
   log_line_prefix: '%m [%p] ',
   log_min_messages: 'warning',
-  // Nothing but the proof reads it: no worker may change or freeze rows, and the disk need not be waited for.
+  // The instance is only read, so background workers must not change or freeze rows, and durability is not needed.
   autovacuum: 'off',
   fsync: 'off',
   max_replication_slots: '0',

@@ -1,4 +1,7 @@
-/** Watching a copy replay WAL, by its own log and state: an accepted connection says nothing of where replay stands. */
+/**
+ * Follows the WAL replay of a restored instance through its server log and SQL. Accepting connections does not mean that replay has reached
+ * its target.
+ */
 import { open } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
@@ -14,9 +17,9 @@ export interface StoppedAt {
   reason: string
 }
 
-/** What the log said so far. */
+/** Facts collected from the server log so far. */
 export interface ReplayLog {
-  /** `at restore point "x", time …`, `before commit of transaction 7, time …`. */
+  /** The text after "recovery stopping", such as `at restore point "x", time …` or `before commit of transaction 7, time …`. */
   stopping?: string
   redoDone?: string
   lastCommit?: string
@@ -25,16 +28,16 @@ export interface ReplayLog {
   endedEarly?: boolean
   beforeConsistency?: boolean
   promoted?: boolean
-  /** restore_command failed, which PostgreSQL takes for the end of the archive. */
+  /** True if `restore_command` failed, which PostgreSQL treats as the end of the archive. */
   hasFetchFailed?: boolean
   /** PostgreSQL says that the WAL does not make the files of the backup consistent. */
   isInconsistent?: boolean
-  /** Settings that the source raised after the backup, with the values it has. */
+  /** Settings that the source raised after the backup, with their new values. */
   raised: Record<string, string>
   complaints: string[]
 }
 
-/** Reads what the log gained since the last call. */
+/** Returns a function that reads the lines added since its last call and returns the accumulated facts. `from` is a byte offset. */
 export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
   const log: ReplayLog = { restored: 0, raised: {}, complaints: [] }
   let position = from
@@ -81,7 +84,7 @@ export interface Watch {
   dataDir: string
   connection: string
   log: () => Promise<ReplayLog>
-  /** Replays to the end and promotes itself, instead of pausing at a target. */
+  /** True if the instance replays all WAL and promotes itself instead of pausing at a target. */
   toTheEnd: boolean
   signal: AbortSignal
   onProgress(progress: Progress): void
@@ -89,7 +92,10 @@ export interface Watch {
 
 const DAY_MS = 24 * 3600 * 1000
 
-/** Resolves where replay stands still for good, or with the settings that it waits for. Throws what replayFailure makes of it. */
+/**
+ * Waits until replay has stopped. Returns the position, or the settings that must be raised before replay can continue. Throws the error
+ * from `replayFailure` if the server exits.
+ */
 export async function awaitStop(watch: Watch): Promise<StoppedAt | { raised: Record<string, string> }> {
   return until(
     async () => {
@@ -98,7 +104,7 @@ export async function awaitStop(watch: Watch): Promise<StoppedAt | { raised: Rec
       if (!(await runningInstance(watch.dataDir))) throw replayFailure(await watch.log(), watch.dataDir)
       if (Object.keys(log.raised).length > 0) return { raised: log.raised }
       if (watch.toTheEnd) return log.promoted ? atTheEnd(watch.connection, log) : false
-      // A pause alone may be for want of settings: only with the log's word is it the target.
+      // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
       return log.stopping === undefined ? false : paused(watch.connection, log)
     },
     { timeoutMs: DAY_MS, everyMs: 100, what: `replay in ${watch.dataDir} to stop`, signal: watch.signal },
@@ -130,7 +136,7 @@ interface State {
   time: string | null
 }
 
-/** Of the copy, while it accepts connections; between recovery and promotion the functions of one of the two fail. */
+/** Returns the recovery state, or undefined if the query fails. It can fail if the instance is promoted between the two queries. */
 async function state(connection: string): Promise<State | undefined> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ recovering: boolean }>('select pg_is_in_recovery() as recovering')
@@ -142,7 +148,7 @@ async function state(connection: string): Promise<State | undefined> {
   }).catch(() => undefined)
 }
 
-/** Why a copy ended instead of stopping. */
+/** Builds the error for an instance that exited during replay: TARGET_OUT_OF_RANGE, TARGET_NOT_REACHED or INTEGRITY. */
 export function replayFailure(log: ReplayLog, object: string, cause?: unknown): HoldfastError {
   const where = log.redoDone
     ? `replay ended at ${log.redoDone}${log.lastCommit ? `, its last commit at ${log.lastCommit}` : ', with no commit'}`

@@ -1,4 +1,4 @@
-/** A backup's files and its WAL, replayed in a quarantined copy to one moment and no further. */
+/** Restores a physical backup to an isolated instance and replays WAL up to the target. */
 import { copyFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -21,10 +21,11 @@ import { COPY_SETTINGS, recoverySettings, type Stop, type TargetTimeline, writeS
 import { awaitStop, followLog, replayFailure, type StoppedAt } from './replay.ts'
 import { requireSpace } from './space.ts'
 
+/** The engine, artifacts, programs and credentials for restoring one recovery point. */
 export interface Restoring {
-  /** Given a folder for files of its own, which goes with the copy. */
+  /** Returns the engine. It may keep files in `workDir`, which is removed with the instance. */
   engine(workDir: string): Promise<RestoreEngine>
-  /** Reads what the point itself holds. */
+  /** Reads the artifacts of the recovery point. */
   artifacts: ArtifactSource
   binDir: string
   osUser?: string | undefined
@@ -35,12 +36,15 @@ export interface Restoring {
 export interface RestoreOptions {
   dir: string
   to?: RestoreTarget | undefined
-  /** Ends recovery once the stop is proved, so that the copy can be written and dumped. Without it the copy stays paused, read-only. */
+  /**
+   * If true, ends recovery after the stop position is checked, so that the instance can be written to and dumped. By default the instance
+   * remains paused and read-only.
+   */
   promote?: boolean | undefined
   choice?: RestoreChoice | undefined
 }
 
-/** What a copy was filled with, and how far. */
+/** A restored instance, with the recovery parameters that a restore in place needs to continue from it. */
 export interface Filled {
   restored: Restored
   engine: RestoreEngine
@@ -51,13 +55,21 @@ export interface Filled {
 }
 
 const START_MS = 24 * 3600 * 1000
-/** A source may have raised its limits more than once between the backup and the target. */
+/** Maximum number of restarts. The source may have raised its limits several times between the backup and the target. */
 const RAISES = 5
-/** In the copy's folder: postgresql.auto.conf as the engine restored it. */
+/** Path of the original postgresql.auto.conf from the backup, relative to the instance directory. */
 export const RESTORED_SETTINGS = join('engine', 'postgresql.auto.conf')
-/** What was recorded of the stop, for a proof that begins after the copy was promoted or started again. */
+/** File that records where replay stopped, for a verification that starts after the instance was promoted or restarted. */
 export const STOP_FILE = 'holdfast-stop.json'
 
+/**
+ * Restores a recovery point to a new instance in `options.dir`. Without a target, replay stops at the restore point of the backup.
+ *
+ * @throws SPACE_SHORT if the disk is too small.
+ * @throws TARGET_OUT_OF_RANGE if this backup cannot reach the target.
+ * @throws TARGET_NOT_REACHED if replay stops at another position than the target.
+ * @throws INTEGRITY if the backup differs from its manifest or replay fails.
+ */
 export async function restorePhysical(
   on: Restoring,
   context: DriverContext,
@@ -69,15 +81,15 @@ export async function restorePhysical(
   return { ...restored, ...(warnings.length > 0 && { warnings }) }
 }
 
-/** A moment that a restore names, as a target. */
+/** Converts the `to` option of a restore to a target. */
 export function chosen(choice: RestoreChoice | undefined): RestoreTarget | undefined {
   if (choice?.to === undefined) return undefined
   return choice.to === LATEST ? { latest: true } : { time: choice.to }
 }
-/** As a moment of a restore: the end of the archive. */
+/** Value of the `to` option that means the end of the archive. */
 export const LATEST = 'latest'
 
-/** The same, with what it takes to go on from there. */
+/** Restores and replays like `restorePhysical`, and also returns the recovery parameters. */
 export async function fillCopy(on: Restoring, context: DriverContext, manifest: Manifest, options: RestoreOptions): Promise<Filled> {
   const { dir, to } = options
   if (to) goalOf(to)
@@ -87,7 +99,7 @@ export async function fillCopy(on: Restoring, context: DriverContext, manifest: 
   try {
     return await fill(on, context, manifest, options)
   } catch (error) {
-    // Whoever asked removes it again; until then no copy runs that nobody knows of.
+    // The caller also cleans up later, but no untracked server should keep running until then.
     await destroyInstance(dir).catch(() => {})
     throw error
   }
@@ -125,7 +137,10 @@ async function fill(
   return { restored: { target, stoppedAt, bytes: manifest.sizeBytes }, engine, stop, timeline: followed, ownWal, guard }
 }
 
-/** A server that was promoted before it began to archive has no history there. Without one, a plan stays on the timeline of its backup. */
+/**
+ * Returns the value for `recovery_target_timeline`. A server that was promoted before it began to archive has no history file in the
+ * archive. In that case a plan stays on the timeline of the backup, which is `current`.
+ */
 export const targetTimeline = (timeline: number, { histories }: Archive): TargetTimeline =>
   timeline === 1 || histories[timeline] ? timeline : 'current'
 
@@ -133,11 +148,14 @@ interface Plan {
   stop: Stop
   timeline: number
   archive: Archive
-  /** The archive has expired around it: the point's own WAL leads to its mark. */
+  /** True if replay needs the WAL that is bundled in the recovery point. */
   own?: boolean
 }
 
-/** Without a target: the mark that was set when the point was taken; where its WAL is nowhere any more, the end of the backup. */
+/**
+ * Decides where replay stops. Without a target it stops at the restore point, or at the end of the backup if the WAL up to the restore
+ * point is no longer available.
+ */
 export async function planStop(engine: Pick<RestoreEngine, 'archive'>, manifest: Manifest, to: RestoreTarget | undefined): Promise<Plan> {
   const { systemId } = manifest.consistency
   const archive = await engine.archive(systemId)
@@ -152,14 +170,14 @@ export async function planStop(engine: Pick<RestoreEngine, 'archive'>, manifest:
       { timeline: base.timeline, number: segmentBefore(parseLsn(lsn), archive.segmentBytes) },
       archive.segmentBytes,
     )
-    // A backup that is in the recovery point itself has all its log there, whatever holes the archive has.
+    // A backup that is stored in the recovery point bundles all its WAL, so gaps in the archive do not affect it.
     const own = !manifest.reference || !archive.segments.some(({ wal }) => wal === marked)
     if (!own || hasOwnWal(manifest)) return { stop: { name: restorePoint }, timeline: base.timeline, archive, own }
   }
   return { stop: { immediate: true }, timeline: base.timeline, archive, own: !manifest.reference }
 }
 
-/** The manifest says which backup it meant, to the byte of the engine's own manifest. */
+/** Throws INTEGRITY if the engine's manifest of the backup differs from the digest in the recovery point. */
 async function requireSameSet(engine: RestoreEngine, { label, manifestDigest }: BackupFacts): Promise<void> {
   const found = await engine.manifestDigest(label)
   if (found === manifestDigest) return
@@ -175,7 +193,7 @@ interface Replaying {
   connection: string
   stop: Stop
   timeline: TargetTimeline
-  /** Folder of segments that the archive may not have any more. */
+  /** Directory of the bundled segments, which the archive may no longer have. */
   ownWal: string | undefined
   guard: Guard
 }
@@ -224,7 +242,7 @@ function restoreCommand(engine: RestoreEngine, place: Replaying): string {
   return place.guard(`${ownFirst(place.ownWal)}${engine.restoreCommand(place)}`)
 }
 
-/** What the point itself has of the log needs no archive. */
+/** Returns a prefix for `restore_command` that copies a segment from the bundled WAL if it exists there. */
 export function ownFirst(ownWal: string | undefined): string {
   if (ownWal === undefined) return ''
   const file = `${shellWord(ownWal).replaceAll('%', '%%')}/%f`
@@ -235,7 +253,7 @@ async function sizeOf(file: string): Promise<number> {
   return (await stat(file).catch(() => ({ size: 0 }))).size
 }
 
-/** That it stopped is not enough: where it stopped is compared with what was asked. */
+/** Throws TARGET_NOT_REACHED if replay went past the target or, for `latest`, ended before the newest archived segment. */
 function requireReached(stopped: StoppedAt, to: RestoreTarget | undefined, archive: Archive, timeline: number): void {
   if (!to) return
   const past =
@@ -250,7 +268,7 @@ function requireReached(stopped: StoppedAt, to: RestoreTarget | undefined, archi
     )
   }
   if (!to.latest) return
-  // A restore_command that fails for want of a network looks to PostgreSQL like the end of the archive.
+  // PostgreSQL treats a network failure of `restore_command` as the end of the archive.
   const newest = newestSegment(archive, timeline)
   if (newest && lastReplayed(stopped.reason) < newest) {
     throw new HoldfastError('TARGET_NOT_REACHED', `replay ended ${stopped.reason}, before the end of the archive: ${newest}`, {
@@ -263,7 +281,7 @@ function requireReached(stopped: StoppedAt, to: RestoreTarget | undefined, archi
 
 const lastReplayed = (reason: string) => /[0-9A-F]{24}/.exec(reason)?.[0] ?? ''
 
-/** Ends recovery: paused at its target, a copy is promoted by going on. */
+/** Promotes an instance that is paused at its recovery target by resuming replay. */
 export async function promote(connection: string, signal: AbortSignal): Promise<void> {
   await withClient(connection, {}, async (client) => {
     const recovering = async () =>

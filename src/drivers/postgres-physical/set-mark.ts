@@ -1,4 +1,3 @@
-/** The mark that follows a physical backup in the log: a restore of it is held to this position, and to what was there. */
 import type { DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { type Mark, markBehindBarrier, markWithoutBarrier } from './barrier.ts'
@@ -9,7 +8,10 @@ export interface Marking {
   binDir: string
 }
 
-/** Right after a promotion the control file still names the old timeline, and an engine that reads it refuses: a checkpoint brings it up to date. */
+/**
+ * Runs a checkpoint if the control file still names the previous timeline, as it does right after a promotion. A backup program that reads
+ * the control file would otherwise refuse to run.
+ */
 export async function settleTimeline(connection: string): Promise<void> {
   await withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ behind: boolean }>(
@@ -19,7 +21,13 @@ export async function settleTimeline(connection: string): Promise<void> {
   })
 }
 
-/** Where an earlier try may have written it, the name is a new one: replay stops at the first of a name. */
+/**
+ * Writes the restore point for the recovery point `id`, behind a barrier if configured. If the barrier fails, writes a plain restore point
+ * and adds a warning.
+ *
+ * @param isRetry - True if an earlier attempt may have written the restore point. A new name is used then, because replay stops at the
+ *   first restore point with a given name.
+ */
 export async function setMark(on: Marking, { signal, onProgress }: DriverContext, id: string, again: boolean): Promise<Mark> {
   const options = {
     name: again ? `holdfast_${id}_${Date.now().toString(36)}` : `holdfast_${id}`,
@@ -37,7 +45,9 @@ export async function setMark(on: Marking, { signal, onProgress }: DriverContext
   }
 }
 
-/** Numbers from here on were given after the backup ended. */
+/**
+ * Returns the lowest transaction ID above all completed transactions (`xmax` of the current snapshot). Call it after the backup has ended.
+ */
 export async function firstFreeXid(connection: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ xid: string }>('select pg_snapshot_xmax(pg_current_snapshot())::text as xid')

@@ -1,12 +1,16 @@
-/** Free space, asked before a restore fills a disk that others use. */
 import { statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 
-/** Room for the WAL that replay writes beside the files. */
+/** Extra space for the WAL that replay writes. */
 const WAL_ROOM = 256 * 1024 * 1024
 
-/** Throws SPACE_SHORT where the disk of `dir` (or of the nearest folder above it that exists) has less than the restore needs. */
+/**
+ * Checks that the file system of `dir` has room for `bytes` plus 5% and 256 MiB of WAL. `dir` does not have to exist.
+ *
+ * @param alternative - Suggestion for the error's hint, in addition to freeing space.
+ * @throws SPACE_SHORT if there is too little free space.
+ */
 export async function requireSpace(dir: string, bytes: number, otherwise = 'choose another scratchDir'): Promise<void> {
   const needed = Math.ceil(bytes * 1.05) + WAL_ROOM
   const found = await nearest(dir)

@@ -1,18 +1,21 @@
-/** Ending a WAL segment and seeing it arrive in the archive. */
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import type { WalArchive } from './engine.ts'
 
-/** How long a segment may take to reach the archive before that is a fault of the archiver. */
+/** Time that a segment may take to reach the archive before the archiver counts as unhealthy. */
 export const ARCHIVE_MS = 120_000
-/** PostgreSQL tries so often before it pauses for a minute. */
+/** PostgreSQL runs a failing `archive_command` this many times and then pauses for a minute. */
 const FAILURES = 3
 
 /**
- * Resolves to the name of the segment that was ended, once the archive has it. A committed mark goes first: replay to a
- * moment needs a commit after it, and an idle database has none.
+ * Switches to a new WAL segment and waits until the finished segment is archived.
+ *
+ * Commits a small transaction first, because recovery to a time needs a commit after that time and an idle database has none.
+ *
+ * @returns The name of the finished segment.
+ * @throws ARCHIVE_UNHEALTHY if `archive_command` keeps failing or `ARCHIVE_TIMEOUT_MS` passes.
  */
 export async function switchAndAwait(
   engine: Pick<WalArchive, 'hasWal'>,
@@ -22,13 +25,13 @@ export async function switchAndAwait(
   return withClient(connection, {}, async (client) => {
     const before = await archiver(client)
     await client.query(`select pg_logical_emit_message(true, 'holdfast', 'mark')`)
-    // Not from the control file: that is behind until the first checkpoint after a promotion.
+    // The timeline is not read from the control file, which is out of date until the first checkpoint after a promotion.
     const { rows } = await client.query<{ wal: string }>('select pg_walfile_name(pg_switch_wal()) as wal')
     const { wal } = rows[0] as { wal: string }
     const arrived = async () => {
       onProgress({ phase: `archive ${wal}` })
       const { last, failures, failedWal } = await archiver(client)
-      // A backup's history file may be the last thing archived: then only the archive itself can tell.
+      // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can answer then.
       if ((last === null || last >= wal) && (await engine.hasWal(wal))) return true
       if (failures - before.failures >= FAILURES)
         throw unhealthy(wal, `archive_command failed ${failures - before.failures} times meanwhile, on ${failedWal}`)

@@ -1,4 +1,4 @@
-/** What a replayed copy is held to. Contents are read while replay stands still; only then is the copy promoted and dug into. */
+/** Verification checks for physical backups. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
@@ -30,6 +30,12 @@ export interface VerifyOptions {
   assertions: readonly UserAssertion[]
 }
 
+/**
+ * Checks the replay position, the contents and the user's queries on a restored instance while replay is paused. At depth `full`, then
+ * promotes the instance and runs pg_amcheck and, if checksums are enabled, pg_checksums.
+ *
+ * @returns One result per check. A failed check does not throw.
+ */
 export async function verifyPhysical(
   on: Verifying,
   context: DriverContext,
@@ -47,7 +53,10 @@ export async function verifyPhysical(
   return options.depth === 'full' ? [...found, ...(await engineAssertions(on, context, target, collations))] : found
 }
 
-/** The copy has what was backed up. Whether its indexes are right here, amcheck tells. */
+/**
+ * Reports different collation versions without failing, because the backup itself is intact. pg_amcheck decides whether the indexes are
+ * valid on this host.
+ */
 const notJudged = ({ name, detail }: Finding): Assertion => ({
   name: `${name} (not judged)`,
   ok: true,
@@ -55,7 +64,7 @@ const notJudged = ({ name, detail }: Finding): Assertion => ({
   actual: detail,
 })
 
-/** The very record that was marked, on the very system: not merely somewhere near. */
+/** Checks the system identifier and that replay stopped exactly at the recorded position. */
 async function positionAssertions(manifest: Manifest, target: Target): Promise<Assertion[]> {
   const { consistency } = manifest
   const stop = await recordedStop(target)
@@ -79,7 +88,7 @@ async function positionAssertions(manifest: Manifest, target: Target): Promise<A
     },
   ]
   const reason = stop?.reason ?? 'unknown'
-  // A target of its own (point in time) is judged by the restore: only the point itself has a mark to reach.
+  // The restore has already checked a point-in-time target. The recorded position applies only to a restore without a target.
   if (target.kind === 'beside')
     return [...found, { name: 'replay stopped', ok: stop !== undefined, expected: 'at the target', actual: `${reason}, ${lsn}` }]
   if (consistency.restorePoint) {
@@ -119,13 +128,13 @@ async function contentAssertions(
   return withReaders(connection, { signal }, async ({ clients: [reader] }) => {
     const client = reader as Client
     const options = { binDir, signal, onProgress: () => onProgress({ phase: 'contents' }) }
-    // As one server wrote it: the definitions of both are printed by the same program.
+    // The same pg_dump prints the schema of the source and of the restored instance, so the two are comparable.
     const actual = { ...(await physicalContent(client, connection, options)), sequences: await sequencesOf(client) }
     return compareContent(content, actual, { sequences: 'replayed' })
   })
 }
 
-/** Without a barrier contents cannot be compared: every relation is at least opened. The proof says which of the two it was. */
+/** Fallback for a backup without a barrier, whose contents cannot be compared: opens every relation. The name of the check says so. */
 async function canary(connection: string): Promise<Assertion> {
   const name = 'canary (no barrier: contents not compared)'
   return withClient(connection, {}, async (client) => {
@@ -136,7 +145,10 @@ async function canary(connection: string): Promise<Assertion> {
   }).catch((error: unknown) => ({ name, ok: false, expected: 'every relation can be opened', actual: messageOf(error) }))
 }
 
-/** The engine's own checks write, or need the server down: after everything that reads. */
+/**
+ * Runs pg_amcheck and pg_checksums. They must run after all other checks, because pg_amcheck installs an extension and pg_checksums needs a
+ * stopped server.
+ */
 async function engineAssertions(
   on: Verifying,
   context: DriverContext,

@@ -1,4 +1,3 @@
-/** What can be recovered now, from the engine's backups and its archive. */
 import { type PitrBase, type PitrChoice, choosePitrBase, type Windows, windowsOf } from '../../core/planning.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -7,7 +6,10 @@ import type { RestoreTarget } from '../driver.ts'
 import { baseOfBackup, systemsOf } from './bases.ts'
 import type { PhysicalEngine } from './engine.ts'
 
-/** From the first backup of each unbroken run of WAL to its end, per timeline; and the gaps between the runs. */
+/**
+ * Returns the recoverable windows and the gaps between them. A window spans one continuous range of WAL on a timeline, starting at its
+ * first backup.
+ */
 export async function recoverableWindow(engine: PhysicalEngine): Promise<Windows> {
   const all = (await systemsOf(engine)).reverse().map(({ archive, backups }) =>
     windowsOf(
@@ -18,19 +20,22 @@ export async function recoverableWindow(engine: PhysicalEngine): Promise<Windows
   return { windows: all.flatMap(({ windows }) => windows), gaps: all.flatMap(({ gaps }) => gaps) }
 }
 
-/** The backup and timeline that lead to the target; `manifests` add what the engine does not know of its backups. */
+/**
+ * Selects the base backup and timeline for a target. `manifests` supply the restore points and transaction IDs that pgBackRest does not
+ * record.
+ */
 export async function planRecovery(
   engine: PhysicalEngine,
   target: RestoreTarget,
   manifests: readonly Manifest[] = [],
 ): Promise<PitrChoice & { pointId?: string }> {
-  // Before the repository is read: it may be slow, or unreachable.
+  // Validate the target first, because the repository may be slow or unreachable.
   refuseSequence(target)
   const systems = await systemsOf(engine)
   const manifestOf = ({ label }: { label: string }) => manifests.find(({ reference }) => reference?.label === label)
   const choice = planIn(
     systems.map(({ archive, backups }) => {
-      // Where points are given, only they are bases: a backup without a manifest is not Holdfast's to promise.
+      // If manifests are given, only backups that have one are candidates. Holdfast makes no guarantees about other backups.
       const known = backups.filter((backup) => manifests.length === 0 || manifestOf(backup))
       return { archive, bases: known.map((backup) => baseOfBackup(backup, manifestOf(backup))) }
     }),
@@ -40,11 +45,16 @@ export async function planRecovery(
   return { ...choice, ...(pointId === undefined ? {} : { pointId }) }
 }
 
-/** The newest system first: an upgrade of PostgreSQL makes another one, with an archive of its own. */
+/**
+ * Selects the base backup and timeline for a target from the first database system that can reach it.
+ *
+ * @param systems - Newest first. Each major upgrade of PostgreSQL creates a new system.
+ * @throws INPUT_INVALID for a `sequence` target, or the planner's error for the newest system if no system can reach the target.
+ */
 export function planIn(systems: readonly { archive: Archive; bases: PitrBase[] }[], target: RestoreTarget): PitrChoice {
   refuseSequence(target)
   const refusals: unknown[] = []
-  // The latest state is that of the newest system. A moment may lie before the upgrade that made it.
+  // `latest` always means the newest system. Other targets may precede the upgrade that created it.
   for (const { archive, bases } of target.latest ? systems.slice(0, 1) : systems) {
     try {
       return choosePitrBase(bases, target, archive)

@@ -1,4 +1,4 @@
-/** What will take the place: filled beside the live collections on the same server, and compared before anything is replaced. */
+/** Stages a restore in place: plans each collection, restores it under another name on the live server and verifies it. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { RestoreChoice } from '../driver.ts'
@@ -18,7 +18,7 @@ interface Place {
   choice: RestoreChoice
 }
 
-/** Of a run: each has a folder of its own. */
+/** Returns the tag of a restore run. It is unique because each run has its own directory. */
 export const tagOfRun = (manifest: Manifest, place: Pick<Place, 'dir'> | undefined): string => tagOf(manifest.id, place?.dir ?? '')
 
 export async function restoreAside(work: Work, filling: Filling, place?: Place): Promise<{ database: string; oid: string; bytes: number }> {
@@ -32,7 +32,7 @@ export async function restoreAside(work: Work, filling: Filling, place?: Place):
       manifest,
       choice,
       tag,
-      // An earlier try that was frozen and thaws goes on filling names of its own.
+      // Use new names in each attempt, so that a stale attempt cannot write to this attempt's collections.
       attempt: crypto.randomUUID().slice(0, 4),
       collections: await collectionNames(first),
       aliases: await aliasesOf(first),
@@ -52,7 +52,10 @@ export async function restoreAside(work: Work, filling: Filling, place?: Place):
   })
 }
 
-/** Names of one's own choice may have come up meanwhile; an alias with the name of a collection cannot be made. */
+/**
+ * Checks that no collection has a planned staging or alias name. It may have been created after the precondition checks, and an alias
+ * cannot share a name with a collection.
+ */
 async function requireFree(server: Server, plan: readonly Planned[]): Promise<void> {
   const names = await collectionNames(server)
   const taken = plan
@@ -76,7 +79,7 @@ async function fillAndCompare(work: Work, server: Server, filling: Filling, { pl
   const { manifest, context } = filling
   if (name === undefined) return
   const from = fromExport(choice) ? 'export' : 'snapshots'
-  // An alias of ours tells whose it is, where its name is the operator's choice.
+  // If the operator chose the name, a marker alias identifies the collection as this run's.
   const made = () => changeAliases(server, [{ create_alias: { collection_name: name, alias_name: asidePrefix(tag) } }])
   if (from === 'export') await fillFromExport(filling, collection, server, { name, ...(name === choice.into && { made }) })
   else await fillFromSnapshots(filling, collection, { name, file: uploadName(tag), serverOf: () => server })
@@ -98,7 +101,7 @@ async function fillAndCompare(work: Work, server: Server, filling: Filling, { pl
   })
 }
 
-/** What this run made and nobody is led to; after a swap there is nothing of that any more. */
+/** Removes this run's staged collections and uploaded snapshots. Keeps collections that a user's alias points to. */
 export async function removeAsides(work: Work, manifest: Manifest, place?: Place): Promise<void> {
   const tag = tagOfRun(manifest, place)
   const choice = place?.choice ?? {}
@@ -110,7 +113,7 @@ export async function removeAsides(work: Work, manifest: Manifest, place?: Place
     const used = new Set(aliases.filter(({ alias_name }) => !alias_name.startsWith(OWN)).map(({ collection_name }) => collection_name))
     const names = await collectionNames(first)
     const named = (name: string) => name.startsWith(asidePrefix(tag)) || name.includes(restoredMark(tag))
-    // A name of the operator's choice is known to be ours by the alias, or by the file that was uploaded to it.
+    // A collection named by the operator belongs to this run if it has the marker alias or this run's uploaded snapshot.
     const chosen =
       choice.into !== undefined && names.includes(choice.into) && (await holdsFile(first, choice.into, file)) ? [choice.into] : []
     for (const name of new Set([...names.filter(named), ...marked, ...chosen])) if (!used.has(name)) await removeOwn(first, name, false)
@@ -122,7 +125,7 @@ export async function removeAsides(work: Work, manifest: Manifest, place?: Place
 const holdsFile = async (server: Server, collection: string, file: string): Promise<boolean> =>
   (await listSnapshots(server, collection)).some(({ name }) => name === file)
 
-/** The uploaded snapshot, that the server keeps. */
+/** Deletes an uploaded snapshot if it exists. The server keeps the file after a recovery. */
 export async function deleteFile(server: Server, collection: string, file: string): Promise<void> {
   if (await holdsFile(server, collection, file)) await deleteSnapshot(server, collection, file)
 }

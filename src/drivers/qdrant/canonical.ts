@@ -4,7 +4,7 @@
  */
 import { blake3 } from '@napi-rs/blake-hash'
 
-// Node knows it; the library's types do not yet.
+// Node supports `JSON.rawJSON`, but the TypeScript library types do not declare it yet.
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
 
 export type PointId = number | bigint | string
@@ -13,16 +13,19 @@ export interface Point {
   id: PointId
   payload: Record<string, unknown>
   vector: unknown
-  /** Of collections whose users name their shards. */
+  /** Set only in collections with custom sharding. */
   shard_key?: unknown
 }
 
-/** Keys in order, at every depth. */
+/**
+ * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves 64-bit integers, which
+ * the client returns as BigInts and the canonical JSON package does not support.
+ */
 export const canonicalJson = (value: unknown): string => JSON.stringify(ordered(value))
 
 export const digestOf = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
 
-/** A point as it is given by the API, in one form for all. */
+/** Normalizes a point returned by the API. */
 export function pointOf({
   id,
   payload,
@@ -53,7 +56,7 @@ export function parseJson(text: string): unknown {
 function ordered(value: unknown): unknown {
   if (typeof value === 'bigint') return rawJSON(String(value))
   if (typeof value !== 'object' || value === null) return value
-  // Vectors are most of what there is.
+  // Fast path for vectors, which make up most of the data.
   if (Array.isArray(value)) return value.every((one) => typeof one === 'number') ? value : value.map(ordered)
   const entries = Object.entries(value).filter(([, one]) => one !== undefined)
   return Object.fromEntries(entries.sort(([a], [b]) => (a < b ? -1 : 1)).map(([key, one]) => [key, ordered(one)]))
@@ -66,7 +69,7 @@ interface Sparse {
 const isSparse = (vector: unknown): vector is Sparse =>
   typeof vector === 'object' && vector !== null && 'indices' in vector && Array.isArray(vector.indices)
 
-/** A sparse vector is a set of pairs. */
+/** Sorts sparse vectors by index, because the order of their index-value pairs has no meaning. */
 function withSparseInOrder(vector: unknown): unknown {
   if (typeof vector !== 'object' || vector === null || Array.isArray(vector)) return vector
   const named = Object.entries(vector as Record<string, unknown>).map(([name, one]) => {

@@ -1,4 +1,4 @@
-/** Downloads the snapshots that were made, exports the points, and says what a proof may compare. */
+/** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
 import { createOmissions, type Omissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -48,7 +48,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
       inventory,
       consistency: {
         time: times[0] ?? new Date().toISOString(),
-        // Each collection has a moment of its own: so late is the last.
+        // Collections are snapshotted one after another. This is the time of the last snapshot request.
         ...(times.length > 0 && { until: times.at(-1) }),
         nodes: [...new Map(snapshots.map(({ node, peer }) => [peer, node]))].map(([peer, node]) => ({ node, peer })),
       },
@@ -87,7 +87,7 @@ async function takeAliases({ sink }: Capturing, aliases: AliasesNote['aliases'])
   return { artifacts: [artifact], inventory: { aliases: aliasFacts(aliases) } }
 }
 
-/** Undefined where somebody has removed the collection meanwhile: the source has it no more. */
+/** Backs up one collection. Records an omission and returns undefined if the collection was deleted meanwhile. */
 async function takeCollection(capturing: Capturing, note: CollectionNote, snapshots: SnapshotNote[]): Promise<Taken | undefined> {
   const { collection, info } = note
   const { nodes, sink, warnings } = capturing
@@ -95,7 +95,7 @@ async function takeCollection(capturing: Capturing, note: CollectionNote, snapsh
     const files: Artifact[] = []
     for (const snapshot of snapshots) files.push(await takeSnapshot(capturing, snapshot, snapshots.length > 1))
     const look = await takePoints(capturing, note)
-    // Points that no write has touched around the snapshot.
+    // Keep only the sample points that are the same before and after the snapshot.
     const sample = await unchanged(nodes[0], collection, note.sample)
     const store = (role: 'config' | 'sample', text: string) =>
       sink.storeBytes({ part: partName(collection, role), role, required: true, bytes: Buffer.from(text) })
@@ -145,7 +145,7 @@ interface Look {
   content?: Content
 }
 
-/** The second look at every point, which is the export where there is one. */
+/** Reads all points again after the snapshot, to detect changes. If the export is enabled, the same pass writes it. */
 async function takePoints(capturing: Capturing, note: CollectionNote): Promise<Look> {
   const { work, context, nodes, omissions } = capturing
   const { collection, content: before } = note

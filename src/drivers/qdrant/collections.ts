@@ -1,4 +1,4 @@
-/** Collections, aliases and snapshots of a server, as far as a backup looks at them. */
+/** Qdrant API calls for collections, aliases and snapshots, and the selection of a source's collections. */
 import type { Schemas } from '@qdrant/js-client-rest'
 import type { QdrantSourceConfig } from './config.ts'
 import { isStatus } from './errors.ts'
@@ -11,12 +11,12 @@ export interface Alias {
   collection_name: string
 }
 
-/** Collections that Holdfast makes for itself while it works; no part of any point. */
+/** Name prefix of Holdfast's temporary collections and aliases. They are never backed up. */
 export const OWN = 'holdfast_'
 
 const expression = (pattern: string): RegExp => new RegExp(`^${pattern.replace(/[.+?^${}()|[\]\\]/g, '\\$&').replaceAll('*', '.*')}$`, 's')
 
-/** Collections that the source names, by their own names or by aliases: what an alias leads to now is what is meant. */
+/** Returns the collections that the source selects. A pattern matches a collection's name or any of its current aliases. */
 export function selected(
   { collections }: Pick<QdrantSourceConfig, 'collections'>,
   names: readonly string[],
@@ -40,7 +40,7 @@ export async function collectionNames(server: Server): Promise<string[]> {
   return collections.map(({ name }) => name).sort()
 }
 
-/** Without those that Holdfast makes for itself. */
+/** Lists all aliases except Holdfast's temporary ones. */
 export async function aliasesOf(server: Server): Promise<Alias[]> {
   return (await allAliases(server)).filter(({ alias_name }) => !alias_name.startsWith(OWN))
 }
@@ -52,7 +52,7 @@ export async function allAliases(server: Server): Promise<Alias[]> {
     .sort((a, b) => (a.alias_name < b.alias_name ? -1 : 1))
 }
 
-/** Undefined where there is no such collection. An alias is none. */
+/** Returns the collection's info, or undefined if it does not exist. Does not resolve aliases. */
 export async function findCollection(server: Server, collection_name: string): Promise<CollectionInfo | undefined> {
   if (!(await collectionNames(server)).includes(collection_name)) return undefined
   return absent(collectionInfo(server, collection_name))
@@ -70,24 +70,24 @@ export async function exactCount(server: Server, collection_name: string, filter
   return count
 }
 
-/** Which server this is, and which shards of the collection it has. */
+/** Returns the node's peer ID and its shards of the collection. */
 export const shardsOf = (server: Server, collection_name: string): Promise<Schemas['CollectionClusterInfo']> =>
   server.ask(`the shards of ${collection_name}`, (api, init) => api.collectionClusterInfo({ collection_name }, init))
 
-/** No error where there is none. */
+/** Deletes a collection. Succeeds if it does not exist. */
 export async function deleteCollection(server: Server, collection_name: string): Promise<void> {
   await server.ask(`the removal of ${collection_name}`, (api, init) => api.deleteCollection({ collection_name }, init), {
     timeout: 'snapshot',
   })
 }
 
-/** Empty where the collection has gone: its snapshots are out of reach then. */
+/** Lists a collection's snapshots. Returns an empty list for a deleted collection, whose snapshots the API cannot reach. */
 export async function listSnapshots(server: Server, collection_name: string): Promise<SnapshotDescription[]> {
   const found = await absent(server.ask(`the snapshots of ${collection_name}`, (api, init) => api.listSnapshots({ collection_name }, init)))
   return found ?? []
 }
 
-/** No error where there is none. */
+/** Deletes a snapshot. Succeeds if it does not exist. */
 export async function deleteSnapshot(server: Server, collection_name: string, snapshot_name: string): Promise<void> {
   await absent(
     server.ask(

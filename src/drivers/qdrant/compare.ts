@@ -9,18 +9,19 @@ import { contentOf } from './scroll.ts'
 import type { Server } from './server.ts'
 
 export interface Comparison {
-  /** The collection of the point, and the name under which it is now. */
+  /** The collection's name in the recovery point. `name` is its restored name. */
   collection: string
   name: string
   expected: Inventory[string]
   sample: readonly Point[]
   depth: 'restore' | 'full'
-  /** The server has the version that the point was taken from: then vectors and settings are the same to the last digit. */
+  /** True if the server runs the same version as at backup time. Vectors and settings must then match exactly. */
   sameVersion: boolean
   batchSize: number
   onPoints(points: number): void
 }
 
+/** Compares a restored collection with the inventory. A read error that indicates damage fails one check, and the others still run. */
 export async function compareCollection(server: Server, comparison: Comparison): Promise<Assertion[]> {
   const { collection } = comparison
   const asked = [
@@ -40,7 +41,7 @@ export async function compareCollection(server: Server, comparison: Comparison):
   return results
 }
 
-/** A server that has gone or is busy proves nothing; one that cannot read what it has does. */
+/** Returns true if the server cannot read its data. An unreachable or busy server does not indicate damage. */
 function isDamage(error: unknown): boolean {
   const status = error instanceof HoldfastError ? error.details['status'] : undefined
   return status === 500 || status === 400 || status === 404
@@ -67,7 +68,10 @@ async function sampleAssertion(server: Server, { name, sample }: Comparison): Pr
   return { expected: `${sample.length} points equal`, actual: `${equal} points equal${problems.map((one) => `; ${one}`).join('')}` }
 }
 
-/** Every point with its payload; every vector too, but where another version may have rounded it: that is what the sample is for. */
+/**
+ * Compares the digests of all payloads and vectors. Skips vectors on another server version, which may round them differently; the sample
+ * covers those.
+ */
 async function contentAssertion(server: Server, { name, expected, depth, sameVersion, batchSize, onPoints }: Comparison): Promise<Found> {
   if (depth !== 'full' || expected['payloads'] === undefined) return undefined
   const actual = await contentOf(server, { collection: name, batchSize, onPoints })
@@ -75,7 +79,7 @@ async function contentAssertion(server: Server, { name, expected, depth, sameVer
   return { expected: words(expected), actual: words({ ...actual }) }
 }
 
-/** What Qdrant says itself. */
+/** Checks the collection and optimizer status that Qdrant reports. */
 async function stateAssertion(server: Server, { name }: Comparison): Promise<Found> {
   const { status, optimizer_status: optimizer } = await collectionInfo(server, name)
   const actual = `${status}, optimizer ${typeof optimizer === 'string' ? optimizer : messageOf(optimizer.error)}`

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with: a Qdrant, or the nodes of a cluster. */
+/** Configuration schema for Qdrant sources: a single server or the nodes of a cluster. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
@@ -76,6 +76,7 @@ const shape = z.strictObject({
     .prefault({}),
 })
 
+/** Schema of a source with `driver: qdrant`. Exactly one of `url` and `nodes` must be set. */
 export const qdrantSource = shape
   .refine(({ url, nodes }) => (url === undefined) !== (nodes === undefined), {
     path: ['url'],

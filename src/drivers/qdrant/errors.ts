@@ -1,7 +1,7 @@
 /** What goes wrong in talking to a Qdrant, as codes; every message names the server and never the key. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 
-/** Throws what an answer of this status means. `said` is its body. */
+/** Returns the error for an HTTP status. Messages name the server and never include the API key. */
 export function refusal(url: string, what: string, status: number, said: string): HoldfastError {
   const message = `${url}: ${what}: ${said || `status ${status}`}`
   const about = { object: url, details: { status } }
@@ -15,14 +15,14 @@ export function refusal(url: string, what: string, status: number, said: string)
     return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'use a key that may manage collections and snapshots' })
   if (status === 404) return new HoldfastError('NOT_FOUND', message, { ...about, next: 'check that the collection still exists' })
   if (/no space left|not enough.*space/i.test(said)) return new HoldfastError('SPACE_SHORT', message, about)
-  // Too many requests, and what the server or a proxy before it may overcome.
+  // Retryable: rate limits, timeouts, and errors of the server or a proxy.
   if (status === 429 || status === 408 || status >= 500) return new HoldfastError('SOURCE_UNREACHABLE', message, about)
   return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'read the answer of the server in the message; its log has more' })
 }
 
 export const isStatus = (error: unknown, status: number): boolean => error instanceof HoldfastError && error.details['status'] === status
 
-/** The text of an error's body: Qdrant's own form, or whatever stands there. */
+/** Extracts the error message from a response body: `status.error` from JSON, or the first 500 characters of other text. */
 export function saidBy(body: unknown): string {
   if (typeof body === 'string') {
     try {
@@ -38,12 +38,12 @@ export function saidBy(body: unknown): string {
 export interface Asked {
   url: string
   what: string
-  /** Of the one who waits. */
+  /** The caller's abort signal. */
   signal: AbortSignal | undefined
   timeout?: { signal: AbortSignal; ms: number; setting: string }
 }
 
-/** Whatever was thrown by a request. */
+/** Converts any error thrown by a request to a `HoldfastError`. */
 export function explained(error: unknown, { url, what, signal, timeout }: Asked): unknown {
   if (signal?.aborted) return new HoldfastError('CANCELLED', `${what} was cancelled`, { object: url, cause: error })
   if (error instanceof HoldfastError) return error

@@ -10,14 +10,17 @@ type Facts = Inventory[string]
 export const entryOf = (collection: string): string => `collection ${collection}`
 export const exportEntryOf = (collection: string): string => `export of ${collection}`
 
-/** What its vectors are and how they are spread; and all of its settings, of which another version may know more. */
+/**
+ * Returns digests of a collection's vector and shard layout (`shape`), payload indexes (`schema`) and full settings (`config`). Another
+ * server version may report more settings.
+ */
 export function settingsOf({ config, payload_schema }: Pick<CollectionInfo, 'config' | 'payload_schema'>): {
   shape: string
   schema: string
   config: string
 } {
   const { vectors, sparse_vectors, shard_number } = config.params
-  // How many points an index has is too high after a point was written again.
+  // Ignore an index's point count, which is too high after a point is overwritten.
   const schema = Object.entries(payload_schema).map(([field, index]) => [
     field,
     { data_type: index?.data_type, params: index?.params ?? null },
@@ -29,7 +32,7 @@ export function settingsOf({ config, payload_schema }: Pick<CollectionInfo, 'con
   }
 }
 
-/** With digests where both looks saw the same: then the snapshot between them holds nothing else. */
+/** Builds a collection's inventory entry. It includes content digests only if the scans before and after the snapshot agree. */
 export function factsOf(note: CollectionNote, after: Content | undefined, sampled: number): Facts {
   const { from, to, content, info } = note
   const quiet = content !== undefined && after !== undefined && canonicalJson(content) === canonicalJson(after)

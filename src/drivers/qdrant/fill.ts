@@ -1,4 +1,4 @@
-/** A collection filled from a point: from its snapshots, which need the same version, or from its export, which any takes. */
+/** Loads a collection from its snapshots, which need a compatible server version, or from its export, which any version accepts. */
 import type { Schemas } from '@qdrant/js-client-rest'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -16,11 +16,11 @@ export interface Filling {
 }
 
 export interface Into {
-  /** The name that it gets. */
+  /** Name of the target collection. */
   name: string
-  /** Under which an uploaded snapshot is known on the server, until somebody removes it. */
+  /** File name of the uploaded snapshot. The server keeps the file until it is deleted. */
   file: string
-  /** The server for a snapshot of this peer. */
+  /** Returns the server that receives this peer's snapshot. */
   serverOf(peer: string): Server
   last?: () => Promise<void>
 }
@@ -41,10 +41,13 @@ export async function fillFromSnapshots({ context, manifest, source }: Filling, 
   }
 }
 
-/** Of one request; Qdrant takes 32 MB by default. */
+/** Maximum size of an upsert batch. Qdrant accepts 32 MB per request by default. */
 const REQUEST_BYTES = 8 * 1024 * 1024
 
-/** Writes every point of the export; those of other ids that the collection has stay. `made` hears of a new one while it is empty. */
+/**
+ * Upserts all exported points and keeps existing points with other IDs. If the collection is missing, creates it and calls `made` before
+ * writing any point.
+ */
 export async function fillFromExport(
   filling: Filling,
   collection: string,
@@ -82,7 +85,7 @@ async function upsert(server: Server, collection_name: string, batch: readonly P
   })
 }
 
-/** A collection of the same vectors, settings and payload indexes, empty. */
+/** Creates an empty collection with the recorded vectors, settings and payload indexes. */
 async function createLike(server: Server, collection_name: string, { config, payload_schema }: RecordedInfo): Promise<void> {
   const { params, hnsw_config, optimizer_config, wal_config, quantization_config, ...rest } = config
   if (params.sharding_method === 'custom')
@@ -93,7 +96,7 @@ async function createLike(server: Server, collection_name: string, { config, pay
   const settings = {
     ...params,
     hnsw_config,
-    // Settings of a cluster of another size stay those of the target.
+    // Qdrant reports this setting as `optimizer_config` but accepts it as `optimizers_config`.
     optimizers_config: optimizer_config,
     ...(wal_config && { wal_config }),
     ...(quantization_config && { quantization_config }),
@@ -115,7 +118,7 @@ export async function configOf({ manifest, source }: Pick<Filling, 'manifest' | 
   return parseJson(await textOf(source, artifactOf(manifest, collection, 'config'))) as RecordedInfo
 }
 
-/** Those that led to these collections. */
+/** Returns the aliases that pointed to these collections at backup time. */
 export async function recordedAliases(
   { manifest, source }: Pick<Filling, 'manifest' | 'source'>,
   collections: readonly string[],
@@ -125,7 +128,7 @@ export async function recordedAliases(
   return aliases.filter(({ collection_name }) => collections.includes(collection_name))
 }
 
-/** The recorded points of the sample. */
+/** Reads a collection's sample points from the recovery point. */
 export async function sampleOf({ manifest, source }: Pick<Filling, 'manifest' | 'source'>, collection: string): Promise<Point[]> {
   const [artifact] = artifactsOf(manifest, collection, 'sample')
   if (!artifact) return []

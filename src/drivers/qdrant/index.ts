@@ -1,4 +1,4 @@
-/** Qdrant: snapshots of every collection on every node, an export beside them, restored under other names and compared. */
+/** Driver for Qdrant, which backs up a snapshot of each collection on each node and a portable export of the points. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { capture } from './capture.ts'
@@ -12,6 +12,7 @@ import { makeSnapshots } from './snapshot.ts'
 import { verify } from './verify.ts'
 import type { Work } from './work.ts'
 
+/** Creates the driver for one Qdrant source. It connects only when an operation runs. */
 export async function createDriver(
   config: QdrantSourceConfig,
   { source, secret }: Pick<DriverWiring, 'source' | 'secret'>,

@@ -1,4 +1,4 @@
-/** A restore over the live server: which server that is, and everything that refuses it before anything is touched. */
+/** Restore in place for Qdrant: identifies the live server, checks the preconditions and commits the staged collections. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Asked, requireConfirmed } from '../common/confirm.ts'
@@ -35,7 +35,7 @@ export function createLive(work: Work): LiveRestore {
   }
 }
 
-/** `host:port/peers/digest`: where it is, which servers answer there, and the collections with their settings and aliases. */
+/** Returns `host:port/peers/digest`. The digest covers the selected collections, their settings and their aliases. */
 async function fingerprintOf(work: Work, nodes: Nodes): Promise<string> {
   const [first] = nodes
   const all = await collectionNames(first)
@@ -48,7 +48,7 @@ async function fingerprintOf(work: Work, nodes: Nodes): Promise<string> {
   return `${new URL(first.url).host}/${await peersOf(nodes, all)}/${digest}`
 }
 
-/** A server that stands alone says who it is by its collections only. */
+/** Returns the sorted peer IDs. A standalone server reveals its ID only through a collection, so an empty server yields `-`. */
 async function peersOf(nodes: Nodes, collections: readonly string[]): Promise<string> {
   const [name] = collections
   const ask = async (node: Server): Promise<string | number> => {
@@ -65,7 +65,7 @@ const askedOf = (fingerprint: string): Asked => ({
   meaning: 'this is the server to restore to',
 })
 
-/** What it holds has changed by then, through this very restore; the server has not. */
+/** Compares only the host and peers, because staging may already have changed the digest. */
 function requireSameServer(fingerprint: string, confirm: string): void {
   const [host, peers] = fingerprint.split('/')
   const [wantedHost, wantedPeers] = confirm.split('/')
@@ -118,7 +118,7 @@ async function requireFit(
   if (!fromExport(choice)) await requirePlaces(nodes, manifest, collection, collections.includes(collection) && into === undefined)
 }
 
-/** On a cluster each snapshot goes to the node that made it, and there to the shards that it has. */
+/** Requires the same shard placement as at backup time. In a cluster, each snapshot is restored to the node that created it. */
 async function requirePlaces(nodes: Nodes, manifest: Manifest, collection: string, there: boolean): Promise<void> {
   const snapshots = artifactsOf(manifest, collection, 'snapshot')
   if (nodes.length === 1 && snapshots.length <= 1) return

@@ -1,6 +1,7 @@
 /**
- * What a capture has made on the server, written down on the server: a collection of its own, without vectors. Snapshots get
- * their names from Qdrant, so that nothing else could tell those of a try that was killed from those of other people.
+ * Stores notes about a backup in progress in a temporary collection on the server.
+ *
+ * Qdrant chooses snapshot names. Only the notes distinguish a killed attempt's snapshots from other users' snapshots.
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
@@ -10,23 +11,23 @@ import { isStatus } from './errors.ts'
 import type { Content } from './scroll.ts'
 import type { Server } from './server.ts'
 
-/** A snapshot that was asked for; what stands here before the request is sent is what a killed try leaves. */
+/** A snapshot request. The note is written before the request is sent, so that it survives a killed attempt. */
 export interface SnapshotNote {
   kind: 'snapshot'
   collection: string
-  /** URL of the server that has it. */
+  /** URL of the node that holds the snapshot. */
   node: string
   peer: string
   shards: string
   sentAt: string
-  /** Names that were there before. */
+  /** Names of the snapshots that existed before the request. */
   seen: string[]
   made?: Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
-  /** The server refused to make it. */
+  /** True if the snapshot is known not to have been created. */
   refused?: true
 }
 
-/** What a collection was right before its snapshots, and how many points it had right after. */
+/** A collection's state immediately before its snapshots. `from` and `to` are the point counts before and after them. */
 export interface CollectionNote {
   kind: 'collection'
   collection: string
@@ -34,7 +35,7 @@ export interface CollectionNote {
   from: number
   to: number
   content?: Content
-  /** Ids of the sample, each with a digest of its point. */
+  /** IDs and digests of the sample points. */
   sample: [PointId, string][]
 }
 
@@ -43,7 +44,7 @@ export interface AliasesNote {
   aliases: Alias[]
 }
 
-/** What the point has to say. */
+/** A warning to include in the recovery point. */
 export interface WarningNote {
   kind: 'warning'
   text: string
@@ -57,14 +58,14 @@ export interface OmissionNote {
 }
 
 export type Note = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote | OmissionNote)
-/** With the number that it has among the notes, to be written again. */
+/** A note with its point ID, which is needed to update it. */
 export type Written<T = Note> = T & { key: string }
 
 const PREFIX = `${OWN}capture_`
 
 export const noteName = (source: string, id: string): string => `${PREFIX}${source}_${id}`
 
-/** Ids of points of this source of which there are notes. */
+/** Returns the IDs of this source's recovery points that still have notes on the server. */
 export async function notedIds(server: Server, source: string): Promise<string[]> {
   const prefix = noteName(source, '')
   const names = await collectionNames(server)
@@ -79,7 +80,10 @@ export async function openNotes(server: Server, collection_name: string): Promis
     })
 }
 
-/** Written for good once it returns. Throws NOT_FOUND where the notes have been removed meanwhile. */
+/**
+ * Writes a note and waits until it is applied, even if the backup is cancelled.
+ * @throws NOT_FOUND if the notes collection has been deleted.
+ */
 export async function write(server: Server, collection_name: string, note: Note, key: string = crypto.randomUUID()): Promise<Written> {
   const point = { id: key, vector: {}, payload: { ...note } }
   await server.ask(
@@ -92,7 +96,7 @@ export async function write(server: Server, collection_name: string, note: Note,
   return { ...note, key }
 }
 
-/** Undefined where there are none. */
+/** Reads all notes. Returns undefined if the notes collection does not exist. */
 export async function readNotes(server: Server, collection_name: string): Promise<Written[] | undefined> {
   const notes: Written[] = []
   let offset: string | undefined

@@ -1,4 +1,4 @@
-/** The artifacts of a point by what they are, and the collections that are asked for by name. */
+/** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { RestoreChoice } from '../driver.ts'
@@ -10,7 +10,7 @@ export const partName = (collection: string, role: Role, peer?: string): string 
 
 export const ALIASES = 'aliases'
 
-/** What a snapshot's artifact says of it beside the bytes. */
+/** Additional manifest fields of a snapshot artifact. */
 export interface SnapshotFacts {
   snapshot: string
   sha256?: string
@@ -20,7 +20,7 @@ export interface SnapshotFacts {
 
 export const collectionOf = ({ part }: Artifact): string => decodeURIComponent(part.split('/')[1] ?? '')
 
-/** Of a point, in order. */
+/** Returns the collection names of a recovery point, in manifest order. */
 export const collectionsIn = ({ artifacts }: Manifest): string[] => [
   ...new Set(artifacts.filter(({ role }) => role === 'config').map(collectionOf)),
 ]
@@ -40,13 +40,16 @@ export function artifactOf(manifest: Manifest, collection: string, role: Role): 
   })
 }
 
-/** How many bytes a part has by itself; an upload has to say it first. */
+/** Returns an artifact's original size in bytes, which an upload needs for its `content-length` header. */
 export function plainBytesOf({ plainBytes, key }: Artifact): number {
   if (plainBytes !== undefined) return plainBytes
   throw new HoldfastError('INTEGRITY', `the manifest does not say how large ${key} is`, { object: key })
 }
 
-/** The collections that are wanted. Throws INPUT_INVALID for names that the point has not. */
+/**
+ * Returns the collections to restore: `parts`, or all by default.
+ * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one collection.
+ */
 export function wantedOf(manifest: Manifest, { parts, into }: RestoreChoice): string[] {
   const known = collectionsIn(manifest)
   const unknown = parts?.find((part) => !known.includes(part))

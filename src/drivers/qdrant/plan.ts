@@ -5,14 +5,17 @@ import type { RestoreChoice } from '../driver.ts'
 import { type Alias, OWN } from './collections.ts'
 import { artifactsOf, wantedOf } from './parts.ts'
 
+/** How one collection is restored in place. The plan is fixed before any change and passed from staging to the commit. */
 export interface Planned {
-  /** As it is called in the point. */
+  /** The collection's name in the recovery point. */
   collection: string
-  /** The name under which it is filled and compared; none on a cluster, where snapshots fit in their old places only. */
+  /** Name of the staging collection. Unset for cluster snapshots, which can be restored only to their original shards. */
   aside?: string
-  /** The name that it has in the end: that of `aside`, where aliases are switched; else its own, which is filled again. */
+  /**
+   * The final name. It equals `aside` if the staging collection is kept. Otherwise it is the original collection, which is restored again.
+   */
   final: string
-  /** Those that lead to it in the end, and what they lead to until then. */
+  /** Aliases that will point to `final`. `kept` lists their current targets, which are not deleted. */
   aliases: string[]
   kept: string[]
 }
@@ -20,20 +23,20 @@ export interface Planned {
 export interface Planning {
   manifest: Manifest
   choice: RestoreChoice
-  /** Of the run, and of this try. */
+  /** Identifies the run. `attempt` identifies the attempt within it. */
   tag: string
   attempt: string
-  /** On the live server. */
+  /** Collections on the live server. `aliases` is also from the live server. */
   collections: readonly string[]
   aliases: readonly Alias[]
-  /** Every alias of the point. */
+  /** All aliases in the recovery point. */
   recorded: readonly Alias[]
   cluster: boolean
 }
 
 export const fromExport = ({ mode }: RestoreChoice): boolean => mode === 'upsert'
 
-/** Names of what is filled to be compared only, and of what will stay. */
+/** Name prefix of staging collections that are deleted after the commit. Staging collections that are kept use `restoredNameMarker`. */
 export const asidePrefix = (tag: string): string => `${OWN}aside_${tag}`
 export const restoredMark = (tag: string): string => `_restored_${tag}`
 
@@ -48,7 +51,7 @@ function planOne({ manifest, choice, tag, attempt, collections, aliases: live, r
   const aliases = [...new Set([...leading(recorded), ...leading(live)])].sort()
   const targets = live.filter(({ alias_name }) => aliases.includes(alias_name)).map(({ collection_name }) => collection_name)
   const { into } = choice
-  // Whoever asks for an alias does not see under which name the collection is.
+  // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
   const switched =
     into ??
     (aliased(collection, targets, collections) && !fromExport(choice) && !cluster
@@ -63,7 +66,7 @@ function planOne({ manifest, choice, tag, attempt, collections, aliases: live, r
 const aliased = (collection: string, targets: readonly string[], collections: readonly string[]): boolean =>
   targets.length > 0 && collections.includes(collection)
 
-/** What `swap` is given of it. */
+/** Serializes the plan for the `oid` argument of the commit step. */
 export const encodePlan = (plan: readonly Planned[]): string => JSON.stringify(plan)
 
 export function decodePlan(oid: string | undefined): Planned[] {

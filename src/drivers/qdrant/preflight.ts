@@ -1,4 +1,4 @@
-/** Whether a capture of this server can succeed, before it is begun. Changes nothing. */
+/** Read-only checks that a Qdrant backup can succeed. */
 import type { DriverContext, Preflight } from '../driver.ts'
 import {
   type Alias,
@@ -41,7 +41,7 @@ export async function preflight(work: Work, context: DriverContext): Promise<Pre
   })
 }
 
-/** Of a cluster every node is needed, each once: two addresses may lead to the same one. */
+/** Checks that the source lists every cluster node exactly once. Two addresses may lead to the same node. */
 async function nodesFinding(nodes: Nodes, names: readonly string[]): Promise<Finding> {
   const cluster = await nodes[0].ask('its cluster', (api, init) => api.clusterStatus({}, init))
   const members = cluster.status === 'enabled' ? Object.keys(cluster.peers).length : nodes.length
@@ -85,7 +85,7 @@ function namedFinding({ config }: Work, all: readonly string[], aliases: readonl
   return {
     name: 'collections',
     ok,
-    // A server without any is backed up as one; what is named has to be there.
+    // An empty server can be backed up, but explicitly named collections must exist.
     required: missing.length > 0,
     detail: missing.length > 0 ? `there is no collection ${missing.join(', ')}` : `${names.length} of ${all.length} collections`,
     next: 'correct collections of the source',
@@ -103,7 +103,7 @@ function statusFinding(infos: readonly { name: string; info: CollectionInfo }[])
   }
 }
 
-/** A snapshot of a dead replica is what nobody wants back. */
+/** Checks that all shards are active, because a snapshot of a dead replica is not worth restoring. */
 async function shardsFinding(nodes: readonly Server[], names: readonly string[]): Promise<Finding> {
   const broken: string[] = []
   for (const node of nodes)
@@ -134,7 +134,7 @@ function keyFinding({ config }: Work, nodes: readonly Server[]): Finding | undef
   }
 }
 
-/** Qdrant tells no sizes: vectors, and something for each payload. */
+/** Estimates a collection's size in bytes, which Qdrant does not report: 4 bytes per vector dimension and 512 per payload. */
 function estimate({ points_count, config }: CollectionInfo): number {
   const { vectors } = config.params
   const sizes = vectors && 'size' in vectors ? [vectors] : Object.values(vectors ?? {})

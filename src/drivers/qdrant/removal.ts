@@ -8,6 +8,10 @@ import { noteName, notedIds, readNotes, removeNotes, type SnapshotNote } from '.
 import type { Server } from './server.ts'
 import { type Nodes, type Work, withNodes } from './work.ts'
 
+/**
+ * Deletes the snapshots listed in a backup's notes, even if the attempt that requested them was killed.
+ * @throws PROCESS_TIMEOUT if the server may still be creating a snapshot.
+ */
 export async function removeSnapshots(work: Work, context: DriverContext, id: string): Promise<void> {
   await withNodes(work, context.signal, async (nodes) => {
     const pending = await removeNoted(nodes, noteName(work.source, id))
@@ -23,10 +27,10 @@ export async function removeSnapshots(work: Work, context: DriverContext, id: st
   })
 }
 
-/** Of an older point there is no run any more. */
+/** Age after which a backup's notes count as abandoned. */
 const FORGOTTEN_MS = 12 * 3600 * 1000
 
-/** What runs of other days left, where their own removal did not succeed. Gives what a person has to do about it. */
+/** Cleans up after older backups whose own cleanup failed. Returns the problems that need an operator. */
 export async function removeForgotten({ source }: Work, nodes: Nodes): Promise<string[]> {
   const ids = (await notedIds(nodes[0], source)).filter((id) => Date.now() - (parsePointId(id)?.at.getTime() ?? 0) > FORGOTTEN_MS)
   const problems: string[] = []
@@ -38,7 +42,10 @@ export async function removeForgotten({ source }: Work, nodes: Nodes): Promise<s
   return problems
 }
 
-/** Gives what may still be in the making; its notes stay. Throws where it cannot be told whose a snapshot is. */
+/**
+ * Deletes the noted snapshots. Returns the collections whose snapshot may still be in progress; the notes are then kept.
+ * @throws SOURCE_UNFIT if it is unclear which snapshots belong to the backup, or if a node is no longer configured.
+ */
 export async function removeNoted(nodes: Nodes, notes: string): Promise<string[]> {
   const [first] = nodes
   const snapshots = ((await readNotes(first, notes)) ?? []).filter((note) => note.kind === 'snapshot')
@@ -67,10 +74,10 @@ const eachPlace = (snapshots: readonly SnapshotNote[]): SnapshotNote[] => [
 
 const age = (time: string): number => Date.now() - Date.parse(time)
 
-/** How long one that was asked for and not heard of is waited for. */
+/** How long after an unanswered request to wait for its snapshot to appear. */
 const APPEARS_MS = 20_000
 
-/** Names that came since: the snapshots of tries that did not live to hear of them, and those of other people. */
+/** Returns the unrecorded snapshots created since the first unanswered request. They belong to killed attempts or to other users. */
 async function appearing(
   node: Server,
   collection: string,

@@ -1,4 +1,4 @@
-/** A point restored to be looked at: as collections of other names, on a server for that or on the source itself. */
+/** Restores collections under temporary names on the scratch server or the source, and removes them again. */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -18,7 +18,7 @@ import { scratchPlace, type Work } from './work.ts'
 
 export interface RestoreOptions {
   dir: string
-  /** It is to be used, and not only to be looked at: one that is damaged is of no use. */
+  /** True if the instance is restored for use. A damaged snapshot then fails the restore instead of being recorded for verification. */
   promote?: boolean
   choice?: RestoreChoice
 }
@@ -55,7 +55,7 @@ export async function restoreScratch(
       for (const collection of wanted) await restoreOne(server, { context, manifest, source }, { collection, dir, scratch, promote })
     })
   } catch (error) {
-    // Where the server has gone, the folder goes on saying what is there.
+    // If the server is unreachable, the directory is kept and still lists the collections to remove.
     await destroy(work, dir).catch(() => {})
     throw orCancelled(error, context.signal, `the restore into ${place.url}`, dir)
   }
@@ -93,20 +93,23 @@ async function restoreOne(server: Server, filling: Filling, { collection, dir, s
           file: uploadName(scratch.tag),
           serverOf: () => server,
           async last() {
-            // A try that was frozen while a later one removed what it had made must not make it again.
+            // A stale attempt must not recreate a collection that a later attempt has removed.
             if (await readScratch(dir)) return
             throw new HoldfastError('CANCELLED', `the restore into ${dir} was cancelled`, { object: dir })
           },
         })
   await fill.catch(async (error: unknown) => {
-    // What the server finds damaged is found by the proof, and shown there; what the repository does, is an error of its own.
+    // Verification reports damage that the server detects. Integrity errors from the repository are thrown.
     if (promote || !(error instanceof HoldfastError) || error.code !== 'INTEGRITY' || error.details['status'] === undefined) throw error
     scratch.damaged[collection] = error.message
     await writeScratch(dir, scratch)
   })
 }
 
-/** Shards of several nodes come together on a server that stands alone; on a cluster each node keeps those that it happens to have. */
+/**
+ * Requires `scratch.url` for cluster snapshots. A standalone server merges the shards of all nodes, but a cluster node keeps only the
+ * shards assigned to it.
+ */
 function requireOneServer({ config }: Work, manifest: Manifest, wanted: readonly string[], { from }: Scratch): void {
   const several = (config.nodes?.length ?? 1) > 1 || wanted.some((collection) => artifactsOf(manifest, collection, 'snapshot').length > 1)
   if (!several || from === 'export' || config.scratch.url !== undefined) return

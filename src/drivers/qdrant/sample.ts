@@ -4,14 +4,17 @@ import { canonicalJson, digestOf, type Point, type PointId } from './canonical.t
 import { pointsById } from './scroll.ts'
 import type { Server } from './server.ts'
 
-/** Numbers are mostly given from 0 on, without end; UUIDs are spread over all that there are. */
+/** Scroll offsets for sampling. Numeric IDs usually count up from 0 with no known maximum, and UUIDs are spread evenly. */
 const STARTS: readonly (PointId | undefined)[] = [
   undefined,
   ...Array.from({ length: 32 }, (_, power) => 4n ** BigInt(power)),
   ...Array.from({ length: 16 }, (_, digit) => `${digit.toString(16)}0000000-0000-0000-0000-000000000000`),
 ]
 
-/** So many of them, taken from all over the collection: those whose ids have the smallest digests. */
+/**
+ * Takes a deterministic sample of up to `size` points from across the collection, choosing the IDs with the smallest hashes. Verification
+ * relies on it for collections that are too large or too busy for a full digest.
+ */
 export async function takeSample(server: Server, collection: string, wanted: number): Promise<Point[]> {
   if (wanted === 0) return []
   const found = new Map<string, PointId>()
@@ -41,7 +44,7 @@ async function idsFrom(
   return points.map(({ id }) => id)
 }
 
-/** Those that are the same at a later look, by the digests of an earlier one: no write has touched them meanwhile. */
+/** Returns the sample points that still match their earlier digests. */
 export async function unchanged(server: Server, collection: string, before: readonly [PointId, string][]): Promise<Point[]> {
   const digests = new Map(before.map(([id, digest]) => [String(id), digest]))
   const after = await inTurns(
@@ -54,7 +57,7 @@ export async function unchanged(server: Server, collection: string, before: read
 
 export interface SampleComparison {
   equal: number
-  /** What is wrong with the others, the first few. */
+  /** Descriptions of the first five mismatches. */
   problems: string[]
 }
 
@@ -84,7 +87,7 @@ function problemOf(expected: Point, found: Point | undefined): string | undefine
   return isNear(expected.vector, found.vector) ? undefined : `the vector of ${expected.id} differs`
 }
 
-/** Of numbers that a server made anew from the same ones: Cosine vectors are stored at length 1. */
+/** Tolerance for vector components. Qdrant normalizes cosine vectors to length 1, which can change the last digits. */
 const TOLERANCE = 1e-6
 
 export function isNear(a: unknown, b: unknown): boolean {

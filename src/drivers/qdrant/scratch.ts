@@ -11,20 +11,21 @@ import type { Place, Server } from './server.ts'
 import { withServer } from './server.ts'
 import { scratchPlace, type Work } from './work.ts'
 
+/** Record of a scratch restore in the worker's directory. Each collection is added before it is created, so that cleanup finds it. */
 export interface Scratch {
   url: string
-  /** Of the collections, and of the file that an upload leaves. */
+  /** Part of the names of the collections and the uploaded snapshot file. */
   tag: string
   from: 'snapshots' | 'export'
-  /** By the names that they have in the point. */
+  /** Maps names in the recovery point to temporary names. */
   collections: Record<string, string>
-  /** What the server found damaged. */
+  /** Error messages by collection, for snapshots that the server rejected as damaged. */
   damaged: Record<string, string>
 }
 
 const PREFIX = `${OWN}scratch_`
 
-/** The same folder has the same tag; no two folders have. */
+/** Derives a stable, unique tag from the recovery point ID and the directory. */
 export const tagOf = (id: string, dir: string): string => `${id}_${blake3(dir).toString('hex').slice(0, 12)}`
 export const scratchName = (tag: string, collection: string): string => `${PREFIX}${tag}_${collection}`
 export const uploadName = (tag: string): string => `holdfast-${tag}.snapshot`
@@ -35,7 +36,7 @@ export async function writeScratch(dir: string, scratch: Scratch): Promise<void>
   await writeFile(noteIn(dir), JSON.stringify(scratch), { mode: 0o600 })
 }
 
-/** Undefined where none was begun. */
+/** Reads the scratch record. Returns undefined if the directory has none. */
 export async function readScratch(dir: string): Promise<Scratch | undefined> {
   const text = await readFile(noteIn(dir), 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined
@@ -44,7 +45,7 @@ export async function readScratch(dir: string): Promise<Scratch | undefined> {
   return text === undefined ? undefined : (JSON.parse(text) as Scratch)
 }
 
-/** Where it was made, which the configuration may not name any more; with the key that it has now. */
+/** Returns the recorded server URL, which may no longer be configured, with the current API key. */
 export const placeOf = (work: Work, { url }: Scratch): Place => ({ ...scratchPlace(work), url })
 
 export async function destroy(work: Work, dir: string): Promise<void> {
@@ -56,11 +57,11 @@ export async function destroy(work: Work, dir: string): Promise<void> {
   await removeOwnFolder(dir)
 }
 
-/** A collection with the snapshots that were uploaded to it; of the latter also where the collection was never made. */
+/** Deletes a collection and its snapshots. If `uploaded` is true, deletes the snapshots even if the collection was never created. */
 export async function removeOwn(server: Server, collection_name: string, uploaded: boolean): Promise<void> {
   const there = (await collectionNames(server)).includes(collection_name)
   if (!there && !uploaded) return
-  // Only a collection shows the snapshots that lie under its name.
+  // The API lists snapshots only for an existing collection.
   if (!there)
     await server.ask(`the collection ${collection_name}`, (api, init) => api.createCollection({ collection_name, vectors: {} }, init))
   for (const { name } of await listSnapshots(server, collection_name)) await deleteSnapshot(server, collection_name, name)

@@ -1,4 +1,4 @@
-/** Every point of a collection by scroll, and a digest of them; constant memory, however large points are. */
+/** Reads, samples, digests and compares the points of a Qdrant collection, with bounded memory use. */
 import { createUnorderedDigest } from '../common/unordered-digest.ts'
 import { canonicalJson, type Point, type PointId, pointOf } from './canonical.ts'
 import type { Server } from './server.ts'
@@ -9,15 +9,15 @@ export interface Scroll {
   onPoints?(points: number): void
 }
 
-/** What the points of a collection are, whatever their order. */
+/** Order-independent digests of a collection's points. */
 export interface Content {
   points: number
-  /** Ids with payloads; ids with vectors, which another version may round in another way. */
+  /** Digest of IDs and payloads. `vectors` is separate because another server version may round vectors differently. */
   payloads: string
   vectors: string
 }
 
-/** Of one answer. */
+/** Target size of one scroll response. */
 const PAGE_BYTES = 8 * 1024 * 1024
 const FIRST_PAGE = 16
 
@@ -35,13 +35,13 @@ export async function* scroll(server: Server, { collection, batchSize, onPoints 
   } while (offset !== undefined)
 }
 
-/** A point has from a few bytes up to megabytes: some of those that came say how many more may come at once. */
+/** Estimates the average point size from every eighth point, to size the next page. Points range from a few bytes to megabytes. */
 function usualBytes(points: readonly Point[]): number {
   const some = points.filter((_, place) => place % 8 === 0)
   return some.reduce((sum, point) => sum + canonicalJson(point).length, 1) / Math.max(1, some.length)
 }
 
-/** Points from this id on, numbers before UUIDs. */
+/** Reads one page of points starting at `offset`. Numeric IDs sort before UUIDs. */
 async function pageOf(
   server: Server,
   collection_name: string,

@@ -1,7 +1,4 @@
-/**
- * One Qdrant server: its API through the client that Qdrant makes, and beside it the two ways that this client has not,
- * the download and the upload of a snapshot.
- */
+/** Connects to the Qdrant servers of a source through the official client and maps request failures to error codes. */
 import { readFile } from 'node:fs/promises'
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { Agent } from 'undici'
@@ -15,22 +12,22 @@ type Api = ReturnType<QdrantClient['api']>
 type Setting = keyof QdrantSourceConfig['timeouts']
 
 export interface Server {
-  /** With its port, without a key. */
+  /** Base URL including the port, without credentials. */
   url: string
   headers: Record<string, string>
-  /** PEM, where the authority is not one that everybody knows. */
+  /** Custom CA certificate in PEM format. */
   ca: Buffer | undefined
   dispatcher: Agent
   timeouts: Record<Setting, number>
   signal: AbortSignal | undefined
-  /** The result of one request. `what` names it in an error. */
+  /** Sends one request and returns its result. `what` describes the request in error messages. */
   ask<T>(what: string, request: (api: Api, init: RequestInit) => Promise<{ data: { result?: T } }>, options?: AskOptions): Promise<T>
 }
 
 export interface AskOptions {
-  /** `request` by default. */
+  /** The timeout setting to apply. Defaults to `request`. */
   timeout?: Setting
-  /** Asked to its end also where the work is cancelled meanwhile: what has to be written down. */
+  /** If true, the request runs even after cancellation. Used for writes that must be recorded. */
   always?: boolean
 }
 
@@ -44,7 +41,7 @@ export interface Reach {
   secret(reference: string): Promise<string>
 }
 
-/** Runs `use` with the server; its connections are closed afterwards in any case. */
+/** Runs `use` with a server and always closes its connections afterwards. */
 export async function withServer<T>(
   reach: Reach,
   place: Place,
@@ -60,7 +57,7 @@ export async function withServer<T>(
     idle: seconds(config.timeouts.idle) * 1000,
   }
   const dispatcher = new Agent({ ...(ca && { connect: { ca } }), headersTimeout: 0, bodyTimeout: timeouts.idle })
-  // As a header and not as the client's own setting: that writes to the console where the connection is not encrypted.
+  // Pass the key as a header. The client's own key option logs a console warning on unencrypted connections.
   const headers: Record<string, string> = key === undefined ? {} : { 'api-key': key }
   const { url, port, prefix } = addressOf(place.url)
   const client = new QdrantClient({ url, port, prefix, headers, timeout: Number.POSITIVE_INFINITY, checkCompatibility: false })
@@ -88,7 +85,10 @@ export async function withServer<T>(
   }
 }
 
-/** Qdrant reports nothing while it creates or recovers a snapshot. It counts as working while it answers, up to `timeouts.snapshot`. */
+/**
+ * Returns a liveness probe for snapshot requests, during which Qdrant reports no progress. The server counts as working while `/healthz`
+ * responds, up to `timeouts.snapshot`.
+ */
 export function snapshotWork({ url, dispatcher, timeouts }: Pick<Server, 'url' | 'dispatcher' | 'timeouts'>): WatchedResource {
   return {
     async isWorking() {
@@ -99,7 +99,7 @@ export function snapshotWork({ url, dispatcher, timeouts }: Pick<Server, 'url' |
   }
 }
 
-/** A port that is the one of its protocol is no part of a URL any more, and the client would take 6333 then. */
+/** Splits a server address. The port is read from the text, because `URL` drops default ports and the client would then use 6333. */
 function addressOf(text: string): { url: string; port: number; prefix: string } {
   const { protocol, hostname, pathname } = new URL(text)
   const port = /^https?:\/\/[^/]*:(\d+)(\/|$)/.exec(text)?.[1]

@@ -1,4 +1,4 @@
-/** Snapshots of every collection on every node, each written down before it is asked for. */
+/** Creates and removes the server-side snapshots of a backup, recording each request in the backup notes first. */
 import { excludedBy, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
@@ -24,12 +24,12 @@ import { contentOf } from './scroll.ts'
 import type { Server } from './server.ts'
 import { type Nodes, type Work, withNodes } from './work.ts'
 
-/** What a later step is given: where the rest is written. */
+/** Snapshots each selected collection on each node. The result names the notes collection, which the upload step reads. */
 export async function makeSnapshots(work: Work, context: DriverContext, { id, attempt }: CaptureRequest): Promise<Snapshot> {
   return withNodes(work, context.signal, async (nodes) => {
     const [first] = nodes
     const problems = await removeForgotten(work, nodes)
-    // What an earlier try of the same point left.
+    // Remove the leftovers of an earlier attempt for the same recovery point.
     await removeNoted(nodes, noteName(work.source, id))
     const notes = noteName(work.source, id)
     const all = await aliasesOf(first)
@@ -57,11 +57,11 @@ interface Making {
 async function snapshotCollection(making: Making, collection: string): Promise<void> {
   const { nodes, notes, attempt } = making
   const note = await noteOf(making, collection)
-  // Somebody may have removed it meanwhile.
+  // Record an omission if the collection was deleted meanwhile.
   await write(nodes[0], notes, { attempt, ...(note ?? { kind: 'omission', reason: VANISHED, names: [collection] }) })
 }
 
-/** With its snapshots made. Undefined where it has gone. */
+/** Inspects a collection and snapshots it on every node. Returns undefined if the collection was deleted. */
 async function noteOf(making: Making, collection: string): Promise<CollectionNote | undefined> {
   const { nodes, context } = making
   context.onProgress({ phase: `look at ${collection}` })
@@ -87,7 +87,7 @@ async function lookBefore({ work: { config }, context, nodes: [first] }: Making,
   return { kind: 'collection', collection, info: { config: settings, payload_schema }, from, sample, ...(content && { content }) }
 }
 
-/** False where the collection has gone. */
+/** Creates the snapshot on one node. Returns false if the collection was deleted. */
 async function snapshotOn({ nodes: [first], notes, attempt }: Making, node: Server, collection_name: string): Promise<boolean> {
   const place = await absent(shardsOf(node, collection_name))
   if (!place) return false
@@ -111,14 +111,14 @@ async function snapshotOn({ nodes: [first], notes, attempt }: Making, node: Serv
   if (!made) return false
   const { name, size, checksum } = made
   await write(first, notes, { attempt, ...note, made: { name, size, checksum: checksum ?? null } }, key).catch(async (error: unknown) => {
-    // The run was given up, and its notes with it: nobody else will remove this one.
+    // The run was abandoned and its notes are deleted, so no later cleanup would find this snapshot.
     if (isStatus(error, 404)) await deleteSnapshot(node, collection_name, name)
     throw error
   })
   return true
 }
 
-/** Qdrant said that it has not made one, or was not asked. Of all others nobody knows: a proxy may only have lost patience. */
+/** Returns true if the request was not sent or Qdrant rejected it. After other errors, such as a proxy timeout, the snapshot may exist. */
 function isRefusal(error: unknown): boolean {
   const { status, sent } = error instanceof HoldfastError ? error.details : {}
   return sent === false || (typeof status === 'number' && status <= 500 && status !== 408)

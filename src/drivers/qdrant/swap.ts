@@ -31,11 +31,15 @@ interface Swapping {
   work: Work
   nodes: Nodes
   filling: Filling
-  /** From the export, into what is there. */
+  /** If true, upserts the export into the existing collection. */
   merge: boolean
   file: string
 }
 
+/**
+ * Commits the staged collections. Aliased collections are switched in one alias change, and the others are restored again over the live
+ * collection. Idempotent: a staging collection is deleted once its live collection is restored.
+ */
 export async function swap(
   work: Work,
   nodes: Nodes,
@@ -70,7 +74,7 @@ async function putInPlace(swapping: Swapping, planned: Planned): Promise<void> {
   const [first] = nodes
   const { collection, aside, final } = planned
   const isAside = async () => aside === undefined || (await collectionNames(first)).includes(aside)
-  // Its place is filled already.
+  // A missing staging collection means that an earlier attempt has restored this collection.
   if (!(await isAside())) return
   if (merge) await fillFromExport(filling, collection, first, { name: final })
   else {
@@ -82,7 +86,7 @@ async function putInPlace(swapping: Swapping, planned: Planned): Promise<void> {
       file,
       serverOf: (peer) => peers.find((one) => one.peer === peer)?.node ?? first,
       async last() {
-        // A try that was frozen meanwhile must not put the point over what was written since another one did.
+        // A stale attempt must not overwrite data written since another attempt finished the restore.
         if (await isAside()) return
         throw new HoldfastError('CANCELLED', `another attempt has already restored ${final}`, { object: final })
       },
@@ -91,7 +95,7 @@ async function putInPlace(swapping: Swapping, planned: Planned): Promise<void> {
   if (aside !== undefined) await removeOwn(first, aside, false)
 }
 
-/** What is in its place is compared once more; whoever writes already is no error. */
+/** Verifies the committed collection. Differences are only warnings, because clients may already be writing to it. */
 async function problemsOf({ work, nodes: [first], filling, merge }: Swapping, { collection, final }: Planned): Promise<string[]> {
   const { manifest, context } = filling
   if (merge) {
@@ -115,7 +119,7 @@ async function problemsOf({ work, nodes: [first], filling, merge }: Swapping, { 
   )
 }
 
-/** From now on the next backups would be of what was replaced. */
+/** Warns about restored collections that the source's patterns do not select. Later backups would omit them. */
 function notSelected({ config }: Work, plan: readonly Planned[], aliases: readonly Alias[]): string[] {
   const finals = plan.map(({ final }) => final)
   const chosen = selected(config, finals, aliases)
@@ -123,7 +127,7 @@ function notSelected({ config }: Work, plan: readonly Planned[], aliases: readon
   return missing.map((name) => `${name} will not be backed up: add it to collections of the source`)
 }
 
-/** All of them in one request: everybody is led to the old collections, or to the new ones. */
+/** Switches all aliases in one atomic request and checks the result. */
 async function switchAliases(server: Server, plan: readonly Planned[]): Promise<void> {
   const now = new Map((await aliasesOf(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
   const names = await collectionNames(server)

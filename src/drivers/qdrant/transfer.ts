@@ -1,6 +1,8 @@
 /**
- * Snapshots to and from a server, as streams. A download tells no length, so that only size and SHA-256 show that it is whole;
- * an upload is a form by hand, because FormData reads its file into memory.
+ * Streams snapshots to and from a Qdrant server, which the official client does not support.
+ *
+ * Downloads have no content length, so size and SHA-256 are checked at the end. Uploads build the multipart body by hand, because
+ * `FormData` reads the whole file into memory.
  */
 import { createHash } from 'node:crypto'
 import { type IncomingMessage, request as httpRequest } from 'node:http'
@@ -15,7 +17,7 @@ import { type Server, snapshotWork } from './server.ts'
 
 export type Expected = Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
 
-/** The snapshot's bytes. The stream fails at its end where they are not those that Qdrant has made. */
+/** Downloads a snapshot. The stream fails with INTEGRITY at its end if the size or checksum differs from `expected`. */
 export async function download(server: Server, collection: string, expected: Expected): Promise<Readable> {
   const what = `the snapshot ${expected.name} of ${collection}`
   const asked = { url: server.url, what, signal: server.signal }
@@ -56,16 +58,19 @@ async function* compared(
 
 export interface Upload {
   collection: string
-  /** The name that the file has among the collection's snapshots, until somebody removes it. */
+  /** Name of the file among the collection's snapshots. The server keeps the file until it is deleted. */
   file: string
   bytes: number
   sha256: string | undefined
   stream: Readable
-  /** Asked when all but the end is sent: where it throws, the server has an upload that was cut off, and does nothing. */
+  /** Called before the closing boundary is sent. If it throws, the upload is truncated and the server does not apply it. */
   last?: () => Promise<void>
 }
 
-/** Puts the snapshot in the place of what the collection is, or makes it. Throws INTEGRITY where the server finds it damaged. */
+/**
+ * Creates or replaces a collection from a snapshot.
+ * @throws INTEGRITY if the server reports the snapshot as damaged.
+ */
 export async function upload(server: Server, { collection, file, bytes, sha256, stream, last }: Upload): Promise<void> {
   const what = `the upload of a snapshot into ${collection}`
   const boundary = `holdfast-${crypto.randomUUID()}`
@@ -83,7 +88,7 @@ export async function upload(server: Server, { collection, file, bytes, sha256, 
     ...(server.ca && { ca: server.ca }),
     ...(server.signal && { signal: server.signal }),
   })
-  // Without a byte in either direction: while the server recovers the collection, it says nothing.
+  // The idle timeout is `timeouts.snapshot`, because the server sends nothing while it recovers the collection.
   sending.setTimeout(server.timeouts.snapshot, () =>
     sending.destroy(
       new HoldfastError('SOURCE_UNREACHABLE', `${server.url} sent nothing for ${server.timeouts.snapshot / 1000} s: ${what}`, {
@@ -107,7 +112,7 @@ export async function upload(server: Server, { collection, file, bytes, sha256, 
   const recovery = { isWorking: async () => sending.writableFinished && (await snapshotWork(server).isWorking?.()) === true }
   const reply = watchRequest(recovery, replyOf(sending))
   const [sent, replied] = await Promise.allSettled([pipeline(Readable.from(form(), { objectMode: false }), sending), reply])
-  // A server that refuses at once closes the connection under what is still being sent: its answer says more.
+  // Prefer the server's response to a send error. A server that rejects the upload early closes the connection while data is being sent.
   if (broken !== undefined) throw broken
   if (replied.status === 'fulfilled') return requireRecovered(server, what, replied.value)
   throw explained(sent.status === 'rejected' && sent.reason instanceof HoldfastError ? sent.reason : replied.reason, {
@@ -136,7 +141,7 @@ function replyOf(sending: ReturnType<typeof httpRequest>): Promise<Reply> {
   })
 }
 
-/** What Qdrant says of bytes that are not a whole snapshot. */
+/** Matches Qdrant's error messages for a damaged or truncated snapshot. */
 const DAMAGED = /failed to unpack|checksum mismatch|unexpected e(nd|of)|corrupt|invalid (gzip|tar|archive)/i
 
 function requireRecovered(server: Server, what: string, { status, text }: Reply): void {

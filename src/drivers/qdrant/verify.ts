@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on the collections that a restore has made. */
+/** Verifies restored Qdrant collections against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
@@ -64,7 +64,7 @@ function loads(collection: string, { damaged }: Scratch): Assertion {
   return { name: `load of ${collection}`, ok: problem === undefined, expected: 'recovered', actual: problem ?? 'recovered' }
 }
 
-/** An export is of a later moment than the snapshots where somebody wrote meanwhile. */
+/** Returns the inventory entry to compare with. The export has its own counts and digests, because it is read after the snapshots. */
 export function expectedOf({ inventory = {} }: Manifest, collection: string, from: Scratch['from']): Record<string, string | number> {
   const facts = inventory[entryOf(collection)] ?? {}
   if (from === 'snapshots') return facts
@@ -88,7 +88,7 @@ async function userAssertion(server: Server, { collections }: Scratch, assertion
     const actual = name === undefined ? `no collection ${collection} was restored` : await ask(server, name)
     return { name: assertion.name, ok: actual === expected, expected, actual }
   } catch (error) {
-    // A question that cannot be asked is a red one.
+    // A failed request fails the check.
     if (server.signal?.aborted || !(error instanceof HoldfastError)) throw error
     return { name: assertion.name, ok: false, expected, actual: messageOf(error) }
   }

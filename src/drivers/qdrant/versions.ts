@@ -9,7 +9,10 @@ const numbers = (version: string): [number, number, number] => {
 
 export const versionIn = ({ versions }: Manifest): string => versions['qdrant'] ?? ''
 
-/** A newer server is tried: a proof says how that went. Throws VERSION_UNFIT for an older one. */
+/**
+ * Version rule for scratch restores. Any newer server is allowed, and verification shows whether the restore worked.
+ * @throws VERSION_UNFIT if the server is older than the snapshots.
+ */
 export function requireTakes(manifest: Manifest, server: string, url: string): void {
   const [had, has] = [numbers(versionIn(manifest)), numbers(server)]
   const place = had.findIndex((number, index) => number !== has[index])
@@ -17,7 +20,10 @@ export function requireTakes(manifest: Manifest, server: string, url: string): v
   throw unfit(manifest, server, url)
 }
 
-/** What is live is not tried with. Throws VERSION_UNFIT unless it is what Qdrant promises. */
+/**
+ * Version rule for restores in place. Qdrant guarantees compatibility only within a minor version, for the same or a later patch.
+ * @throws VERSION_UNFIT otherwise.
+ */
 export function requirePromised(manifest: Manifest, server: string, url: string): void {
   const [had, has] = [numbers(versionIn(manifest)), numbers(server)]
   if (had[0] === has[0] && had[1] === has[1] && has[2] >= had[2]) return

@@ -9,20 +9,20 @@ export interface Work {
   secret(reference: string): Promise<string>
 }
 
-/** The first is asked for what all of them know. */
+/** All nodes of a source. Requests for cluster-wide state go to the first. */
 export type Nodes = readonly [Server, ...Server[]]
 
-/** Every node, the one that is asked for what all of them know first. */
+/** Returns the endpoints of all nodes, in configuration order. */
 export const placesOf = ({ config }: Pick<Work, 'config'>): Place[] =>
   (config.nodes ?? [config.url ?? '']).map((url) => ({ url, apiKey: config.apiKey }))
 
-/** Where restores are made that are only looked at; it may be the source. */
+/** Returns the endpoint for scratch restores: `scratch.url`, or the source's first node by default. */
 export function scratchPlace({ config }: Pick<Work, 'config'>): Place {
   const { url, apiKey } = config.scratch
   return url === undefined ? (placesOf({ config })[0] as Place) : { url, apiKey }
 }
 
-/** All nodes, in the order of the configuration. */
+/** Runs `use` with connections to all nodes, in configuration order. */
 export async function withNodes<T>(work: Work, signal: AbortSignal | undefined, use: (nodes: Nodes) => Promise<T>): Promise<T> {
   const open = async (places: readonly Place[], opened: Server[]): Promise<T> => {
     const [place, ...rest] = places

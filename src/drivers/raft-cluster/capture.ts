@@ -1,4 +1,4 @@
-/** Uploads what a snapshot left on the leader, with the configuration of every node and what the cluster says of itself. */
+/** Uploads a staged snapshot together with the cluster metadata and the configuration of every node. */
 import { join } from 'node:path'
 import { createOmissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -28,7 +28,7 @@ export async function capture(origin: Origin, context: DriverContext, { id }: Ca
   if (sumOf(before) !== stage.sha256) throw changed(node, id, 'since it was taken')
   context.onProgress({ phase: 'upload', totalBytes: bytesOf(before) })
   const state = await storeTar(node, filesIn(folder), { part: STATE, role: 'state', required: true }, context, sink)
-  // A snapshot that the engine wrote to meanwhile is of no one moment.
+  // The snapshot is inconsistent if the engine modified it during the upload.
   const wrong = differences(before, await listStage(node, folder, signal))
   if (wrong.length > 0) throw changed(node, id, `while it was uploaded: ${wrong[0]}`)
   const files = await sink.storeBytes({ part: FILES, role: 'index', required: true, bytes: Buffer.from(JSON.stringify(before)) })
@@ -69,7 +69,7 @@ async function storeTar(node: Node, folder: string, part: Part, { signal }: Driv
   }
 }
 
-/** A node that is down is no reason for a cluster without a backup. */
+/** Uploads each node's configuration. An unavailable node is recorded as an omission and does not fail the backup. */
 async function storeConfigs(
   { config }: Origin,
   context: DriverContext,
@@ -117,7 +117,7 @@ function inventoryOf(
   }
 }
 
-/** By the names that they have on a node. */
+/** Returns the snapshot's files, with paths relative to the node's snapshot directory. */
 const ofSnapshot = (files: readonly Listed[]): Listed[] =>
   files.flatMap((file) => (file.name.startsWith('snapshots/') ? [{ ...file, name: file.name.slice('snapshots/'.length) }] : []))
 
@@ -125,7 +125,7 @@ function warningsOf({ pausedByOthers }: Stage): string[] {
   return pausedByOthers ? ['somebody else had paused writes before the backup, and they are still paused'] : []
 }
 
-/** Bytes that the files of a node take now. */
+/** Returns the current size in bytes of a node's snapshots and store. */
 export async function bytesOn(node: Node, { config: { folders } }: Origin, signal: AbortSignal): Promise<number> {
   const said = await doOn(
     node,

@@ -1,4 +1,4 @@
-/** The cluster as its API shows it: metrics, who leads, and the commands that ask it. */
+/** Provides access to the cluster's nodes through their admin API, the configured admin commands and a shell. */
 import { z } from 'zod'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
@@ -16,12 +16,15 @@ const infoSchema = z.looseObject({
   version: z.string().optional(),
   members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
 })
-/** What the command `info` says, as far as anybody here looks at it. */
+/** The fields that the driver reads from the output of `commands.info`. */
 export type Info = z.infer<typeof infoSchema>
 
 export type Metrics = Record<keyof RaftClusterConfig['metrics'], number>
 
-/** Of one node. Undefined where it does not answer. */
+/**
+ * Reads a node's metrics. Returns undefined if the node does not respond successfully.
+ * @throws SOURCE_UNFIT if a configured metric is missing.
+ */
 export async function metricsOf(config: RaftClusterConfig, node: Node, signal?: AbortSignal): Promise<Metrics | undefined> {
   const reply = await call(`${node.url}${config.endpoints.metrics}`, 'GET', signal)
   if (!reply?.ok) return undefined
@@ -46,11 +49,11 @@ export interface Reply {
   ok: boolean
   status: number
   text: string
-  /** host:port that the answer sends to. */
+  /** `host:port` of the redirect target. */
   leader?: string
 }
 
-/** Undefined where nobody answers. Redirects are answers. */
+/** Sends an HTTP request without following redirects. Returns undefined if the connection fails or times out. */
 export async function call(url: string, method: string, signal?: AbortSignal): Promise<Reply | undefined> {
   const given = AbortSignal.timeout(CALL_MS)
   try {
@@ -64,7 +67,10 @@ export async function call(url: string, method: string, signal?: AbortSignal): P
   }
 }
 
-/** The only node that says it leads; an old leader that does not know better yet is waited for. */
+/**
+ * Waits until exactly one node reports itself as leader. A deposed leader may keep doing so for a while.
+ * @throws SOURCE_UNREACHABLE after the timeout.
+ */
 export async function leaderOf(
   config: RaftClusterConfig,
   signal?: AbortSignal,
@@ -93,18 +99,18 @@ export async function leaderOf(
 
 type Commands = keyof RaftClusterConfig['commands']
 
-/** A configured command, its placeholders filled in. */
+/** Builds a configured command with its placeholders replaced. */
 export function commandOf(config: RaftClusterConfig, name: Commands, fill: Readonly<Record<string, string>>): Command {
   const all: Record<string, string> = { admin: config.programs.admin, ...fill }
   const [program = '', ...args] = config.commands[name].map((word) => filled(word, all))
   return { program, args }
 }
 
-/** Once through the text: what is put in is not looked at again. */
+/** Replaces `{name}` placeholders in a single pass, so inserted values are not expanded again. */
 export const filled = (text: string, values: Readonly<Record<string, string>>): string =>
   text.replaceAll(/\{(\w+)\}/g, (whole, key: string) => values[key] ?? whole)
 
-/** What it printed. */
+/** Runs a configured command on the worker and returns its standard output. */
 export async function ask(
   config: RaftClusterConfig,
   name: Commands,

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with: the nodes of a cluster, and how its admin API and commands are called. */
+/** Configuration schema for Raft cluster sources: the nodes, their admin API and their admin commands. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
@@ -28,7 +28,7 @@ const node = z.strictObject({
 })
 export type NodeConfig = z.infer<typeof node>
 
-/** Of Neumann's segments. */
+/** Default pattern for WAL segment names, as Neumann writes them. */
 export const NAMES = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
 
 const names = z
@@ -63,6 +63,7 @@ const query = z.strictObject({
   equals: z.string().describe('expected output'),
 })
 
+/** Schema of a source with `driver: raft-cluster`. The defaults for endpoints, metrics and commands match Neumann. */
 export const raftClusterSource = z.strictObject({
   driver: z.literal('raft-cluster'),
   ...everySource,

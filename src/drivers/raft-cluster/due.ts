@@ -5,6 +5,7 @@ import { leaderOf } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { fact } from './parts.ts'
 
+/** Reports whether at least `every.entries` entries were written since the newest recovery point. */
 export async function isDue(config: RaftClusterConfig, { signal }: DriverContext, newest: Manifest | undefined): Promise<Due> {
   const every = config.every?.entries
   if (every === undefined) return { due: false, detail: 'the source has no every.entries' }
@@ -13,6 +14,6 @@ export async function isDue(config: RaftClusterConfig, { signal }: DriverContext
   const before = Number(fact(newest, 'snapshot', 'entries at most') ?? 0)
   const came = metrics.totalEntries - before
   const detail = `${came} entries since ${newest.id}, of ${every}`
-  // Fewer than there were: the cluster was restored, and what followed is in no point.
+  // A lower count means that the cluster was restored, so no recovery point covers its new history.
   return { due: came >= every || came < 0, detail }
 }

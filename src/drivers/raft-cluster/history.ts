@@ -8,9 +8,13 @@ import { asideOf, doOn, line, type Node, nodesOf, type Origin, readOn, unreachab
 import { fact } from './parts.ts'
 import { archiveNameOf } from './wal.ts'
 
+/**
+ * Path of the file that names the archive a node used before it was restored. A restored cluster reuses entry numbers, and segment names do
+ * not reveal that, so it must not continue the old archive.
+ */
 const markOf = (node: Node): string => asideOf(node, 'restored-from-archive')
 
-/** The archive that goes on from a point that is taken now, or why there is none. */
+/** Returns the archive to record in a new recovery point. Returns a warning instead if the archive predates a restore of the cluster. */
 export async function archiveOfNow({ config }: Origin, node: Node, signal: AbortSignal): Promise<{ archive?: string; warning?: string }> {
   if (!config.wal) return {}
   const archive = archiveNameOf(config.wal)
@@ -21,7 +25,10 @@ export async function archiveOfNow({ config }: Origin, node: Node, signal: Abort
   }
 }
 
-/** Where the archive of the point would go on to be written by what is restored from it. Throws SOURCE_UNFIT. */
+/**
+ * Checks that neither the source nor any node's configuration still names the recovery point's archive.
+ * @throws SOURCE_UNFIT if the restored cluster would write to that archive.
+ */
 export async function requireNewArchive({ config }: Origin, manifest: Manifest): Promise<void> {
   const old = fact(manifest, 'wal', 'archive')
   if (typeof old !== 'string' || !config.wal) return
@@ -54,7 +61,7 @@ export async function requireNewArchive({ config }: Origin, manifest: Manifest):
   }
 }
 
-/** On each node, before the first of them starts again. */
+/** Records the old archive's name on every node. Call it before the first node restarts. */
 export async function markRestored({ config }: Origin, manifest: Manifest, signal?: AbortSignal): Promise<void> {
   const old = fact(manifest, 'wal', 'archive')
   if (typeof old !== 'string') return

@@ -1,4 +1,4 @@
-/** A Raft cluster with an admin API: hot and cold snapshots, proofs on a node of its own, the cluster brought back from one node. */
+/** Driver for Raft clusters with an admin API, with hot and cold backups, point-in-time recovery and restore from a single node. */
 import type { DriverContext, DriverWiring, SnapshotKeeping, SourceDriver } from '../driver.ts'
 import { capture } from './capture.ts'
 import { leaderOf } from './cluster.ts'
@@ -15,6 +15,7 @@ import { makeStage, removeStage } from './stage.ts'
 import { verify } from './verify.ts'
 import { archiveOfSource, baseFor, openArchive, windowOf } from './wal.ts'
 
+/** Creates the driver for one Raft cluster source. It contacts the nodes only when an operation runs. */
 export async function createDriver(
   config: RaftClusterConfig,
   { source, archive }: Pick<DriverWiring, 'source' | 'archive'>,

@@ -4,13 +4,16 @@ import { HoldfastError } from '../../core/errors.ts'
 import { shellWord } from '../../core/shell.ts'
 
 export interface Listed {
-  /** Below the folder, without `./`. */
+  /** Path relative to the listed directory, without `./`. */
   name: string
   bytes: number
   sha256: string
 }
 
-/** Prints sizes, an empty line, sums; for readListing. Follows no links. */
+/**
+ * Returns a script that prints file sizes, an empty line and SHA-256 sums, for `parseListing`. It uses only standard tools and does not
+ * follow symbolic links.
+ */
 export function listingScript(folder: string, only = '.'): string {
   const find = `find ${shellWord(only)} -type f -printf`
   return `cd ${shellWord(folder)}; ${find} '%s %p\\n'; echo; ${find} '%p\\0' | xargs -0 -r sha256sum --`
@@ -41,7 +44,7 @@ export function readListing(text: string): Listed[] {
 
 const lines = (text: string): string[] => text.split('\n').filter((line) => line !== '')
 
-/** SHA-256 of what `sha256sum` prints of the files in their order. */
+/** Returns the SHA-256 of the output that `sha256sum` would print for the files in this order. */
 export function digestOf(files: readonly Listed[]): string {
   const hash = createHash('sha256')
   for (const { name, sha256 } of files) hash.update(`${sha256}  ${name}\n`)
@@ -50,7 +53,7 @@ export function digestOf(files: readonly Listed[]): string {
 
 export const bytesOf = (files: readonly Listed[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)
 
-/** In words, the first of them; empty where both are the same. */
+/** Describes up to 20 differences between two listings. Returns an empty list if they match. */
 export function differences(expected: readonly Listed[], found: readonly Listed[]): string[] {
   const there = new Map(found.map((file) => [file.name, file]))
   const wrong = expected.flatMap(({ name, bytes, sha256 }) => {

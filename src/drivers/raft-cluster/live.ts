@@ -1,4 +1,6 @@
-/** A restore over the cluster: filled and compared beside the first node's folder, then put in its place, and the others follow. */
+/**
+ * Restore in place for a Raft cluster: checks the preconditions, then stages and verifies the data next to the first node's data directory.
+ */
 import { rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -29,7 +31,7 @@ export function createLive(origin: Origin): LiveRestore {
       await requireCluster(origin, manifest, confirm)
       if (choice?.to !== undefined) await routeTo(origin, { time: choice.to }, manifest)
       await requireNewArchive(origin, manifest)
-      // A machine that is yet to be made has room.
+      // Skip the space check for a machine that has yet to be provisioned.
       const [first] = nodesOf(origin.config)
       if (!origin.config.provision || (await unreachable(first)) === undefined)
         await requireSpace(await firstNode(origin), manifest.sizeBytes)
@@ -44,7 +46,7 @@ export function createLive(origin: Origin): LiveRestore {
   }
 }
 
-/** Which data this is beyond doubt, whether the cluster runs or not: the folder of the first node by its number. */
+/** Identifies the live data by the inode of the first node's Raft directory, which works even if the cluster is down. */
 async function fingerprintOf({ config: { nodes, folders, provision: hook } }: Origin): Promise<string> {
   const [first] = nodesOf({ nodes })
   if (hook && (await unreachable(first)) !== undefined) return `${first.name}:${first.dataDir}:absent`
@@ -58,7 +60,7 @@ async function requireCluster(origin: Origin, manifest: Manifest, confirm: strin
   requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(origin), target, meaning: 'this is the cluster to replace' })
 }
 
-/** A node that nobody can stop would take part with what it has. */
+/** Requires `service` commands for every node. A node that keeps running would rejoin with its old data. */
 function requireServices({ config }: Origin): void {
   const lacking = nodesOf(config).filter(({ service }) => !service)
   if (lacking.length === 0) return
@@ -118,7 +120,7 @@ async function restoreAside(
   await removeFilled(node, manifest)
   const files = await filesOf(manifest, source)
   await requireSpace(node, bytesOf(files))
-  // A name of this try's own: an earlier one that was frozen and thaws goes on writing to a folder that has gone.
+  // Use a new directory in each attempt, so that a stale attempt cannot write to this attempt's data.
   const folder = asideOf(node, `${filledPrefix(manifest)}${crypto.randomUUID().slice(0, 8)}`)
   try {
     await fill(origin, context, manifest, source, { node, folder, files })
@@ -178,7 +180,7 @@ async function fill(
   })
 }
 
-/** The segments go to where the folder is; the replay works on it as on a node that does not run. */
+/** Copies the WAL segments to the node and replays them offline on the staging directory. */
 async function replayOn(
   origin: Origin,
   context: DriverContext,
@@ -218,7 +220,7 @@ function unequal({ source, id }: Manifest, node: Node, what: string): HoldfastEr
   })
 }
 
-/** To whom the source names; else to whoever has the data folder now. Only root can give. */
+/** Changes the owner to `owner` if it is configured. Otherwise copies the owner of the data directory, if running as root. */
 async function giveOwner({ config: { owner } }: Origin, node: Node, folder: string, signal: AbortSignal): Promise<void> {
   const to = owner === undefined ? line(`--reference=${node.dataDir}`) : line(owner)
   const give = `${line('chown', '-R')} ${to} ${line('--', folder)}`

@@ -10,7 +10,7 @@ import type { NodeConfig, RaftClusterConfig } from './config.ts'
 
 export interface Node extends NodeConfig {
   name: string
-  /** host:port of its API. */
+  /** `host:port` of the node's admin API. */
   addr: string
 }
 
@@ -24,7 +24,7 @@ export interface Origin {
 export const nodesOf = ({ nodes }: Pick<RaftClusterConfig, 'nodes'>): [Node, ...Node[]] =>
   Object.entries(nodes).map(([name, node]) => ({ ...node, name, addr: new URL(node.url).host })) as [Node, ...Node[]]
 
-/** Words as one line. */
+/** Quotes the words and joins them into one shell command line. */
 export const line = (...words: string[]): string => words.map(shellWord).join(' ')
 
 export function onNode({ shell }: Pick<Node, 'shell'>, script: string): Command {
@@ -38,19 +38,19 @@ export interface Doing {
   timeoutMs?: number
 }
 
-/** What the script printed. A script stops at its first command that fails. */
+/** Runs a script on a node with `set -e` and returns its standard output. */
 export async function doOn(node: Node, script: string, { signal, stdin, timeoutMs }: Doing = {}): Promise<string> {
   const command = { ...onNode(node, `set -e; ${script}`), ...(stdin !== undefined && { stdin }) }
   const options = { ...(signal && { signal }), ...(timeoutMs !== undefined && { timeoutMs }) }
   return (await run(command, { ...options, maxOutputBytes: 256 * 1024 * 1024 })).stdout
 }
 
-/** Like `doOn`, for a script that reads or copies all data of the node. The progress watchdog cannot see work on another machine. */
+/** Like `runOnNode`, for a script that reads or copies all data of the node. The progress watchdog cannot see work on another machine. */
 export const doLongOn = (node: Node, script: string, doing?: Doing): Promise<string> => allowSilence(doOn(node, script, doing), LOCAL_IO_MS)
 
 const REACH_MS = 20_000
 
-/** Undefined, or why its files cannot be reached. */
+/** Tests shell access to a node. Returns the error message, or undefined on success. */
 export async function unreachable(node: Node, signal?: AbortSignal): Promise<string | undefined> {
   try {
     await doOn(node, 'true', { signal, timeoutMs: REACH_MS })
@@ -66,14 +66,14 @@ export async function isThere(node: Node, path: string, signal?: AbortSignal): P
   return found.trim() === 'yes'
 }
 
-/** The text of a file, or undefined where there is none. */
+/** Reads a text file on a node. Returns undefined if it does not exist. */
 export async function readOn(node: Node, path: string, signal?: AbortSignal): Promise<string | undefined> {
   const word = shellWord(path)
   const found = await doOn(node, `if [ -e ${word} ]; then echo yes; cat ${word}; fi`, { signal })
   return found.startsWith('yes\n') ? found.slice(4) : undefined
 }
 
-/** Whole, or as it was. */
+/** Writes a file on a node atomically and durably. */
 export async function writeOn(node: Node, path: string, text: string, signal?: AbortSignal): Promise<void> {
   const word = shellWord(path)
   await doOn(
@@ -86,14 +86,14 @@ export async function writeOn(node: Node, path: string, text: string, signal?: A
   )
 }
 
-/** Beside dataDir, on its file system: `<dataDir>.<what>`. */
+/** Returns the path `<dataDir>.<suffix>`, or the same name in `asideDir`. Both are on the file system of `dataDir`. */
 export const asideOf = ({ dataDir, asideDir }: Node, what: string): string =>
   join(asideDir ?? dirname(dataDir), `${basename(dataDir)}.${what}`)
 
-/** Everything that is made on the node for points of the source, in a folder for each. */
+/** Returns the directory that holds the source's staged snapshots, with one subdirectory per recovery point. */
 export const stagesOf = (node: Node, source: string): string => asideOf(node, `holdfast-${source}`)
 
-/** Bytes free where things are put aside. */
+/** Returns the free bytes on the node's staging file system. */
 export async function freeOn(node: Node, signal?: AbortSignal): Promise<number> {
   const said = await doOn(node, `df -P -B1 ${line(node.asideDir ?? dirname(node.dataDir))}`, { signal })
   const free = Number(said.trim().split('\n').at(-1)?.split(/\s+/)[3])

@@ -1,4 +1,4 @@
-/** The nodes of a cluster stopped and started by their services, and seen to be so. */
+/** Provisions, stops and starts the nodes of a cluster during a restore in place. */
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -18,7 +18,7 @@ async function service(node: Node, what: 'stop' | 'start', signal?: AbortSignal)
   await run({ program, args }, { timeoutMs: SERVICE_MS, ...(signal && { signal }) })
 }
 
-/** None answers any more once this resolves. */
+/** Stops all nodes and waits until none of them responds. */
 export async function stopAll(config: RaftClusterConfig, signal?: AbortSignal): Promise<void> {
   await Promise.all(nodesOf(config).map((node) => service(node, 'stop', signal)))
   for (const node of nodesOf(config))
@@ -32,7 +32,7 @@ export async function stopAll(config: RaftClusterConfig, signal?: AbortSignal): 
 
 export const startNode = (node: Node, signal?: AbortSignal): Promise<void> => service(node, 'start', signal)
 
-/** The first holds what was captured; then the others are started, and follow until all hold the same. */
+/** Waits until the first node has loaded the restored data. Then starts the other nodes and waits until all have the same entry count. */
 export async function comeUp(
   config: RaftClusterConfig,
   manifest: Manifest,
@@ -74,7 +74,7 @@ export async function comeUp(
   await requireSound(config, first, waiting)
 }
 
-/** By the engine's own word: its status, and the files of each node. */
+/** Runs the engine's own checks: the cluster status and each node's checksums. */
 async function requireSound(config: RaftClusterConfig, first: Node, waiting: Omit<UntilOptions, 'what'>): Promise<void> {
   const { signal } = waiting
   const status = commandOf(config, 'status', { addr: first.addr })
@@ -98,7 +98,7 @@ async function requireSound(config: RaftClusterConfig, first: Node, waiting: Omi
   }
 }
 
-/** Of what a node holds whose members have other addresses now. One that a killed try made is there already. */
+/** Bootstraps a new cluster from the first node after member addresses have changed. Does nothing if an earlier attempt already did. */
 async function makeCluster(config: RaftClusterConfig, first: Node, { signal }: { signal?: AbortSignal }): Promise<void> {
   const before = (await infoOf(config, first, signal)).info
   if (before.initialized === true) return

@@ -7,11 +7,12 @@ import type { RaftClusterConfig } from './config.ts'
 import { fact } from './parts.ts'
 import { archiveNameOf, namesOf, segmentsOf } from './wal.ts'
 
+/** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
 export function planLog({ wal }: Pick<RaftClusterConfig, 'wal'>, { archive, held, points, before }: LogKeeping): LogLeaving {
   const [oldest] = points
     .filter((manifest) => fact(manifest, 'wal', 'archive') === archive)
     .sort((a, b) => entryOf(a) - entryOf(b) || (a.id < b.id ? -1 : 1))
-  // Of an archive of before the cluster was restored, that is its end; of the present one, a beginning that nobody knows.
+  // Keep the current archive even if no recovery point uses it yet. An unused archive from before a restore can be pruned entirely.
   if (!oldest && wal && archiveNameOf(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
   const segments = segmentsOf(namesOf(wal), held)
   const { go, needed } = planLogExpiry(segments, oldest ? entryOf(oldest) : Number.POSITIVE_INFINITY, before)
@@ -23,5 +24,5 @@ export function planLog({ wal }: Pick<RaftClusterConfig, 'wal'>, { archive, held
   }
 }
 
-/** The last entry that is in the point: one that does not say needs all of them. */
+/** Returns the last entry in a recovery point. Defaults to 0, so that all segments are kept. */
 const entryOf = (manifest: Manifest): number => Number(fact(manifest, 'snapshot', 'index') ?? 0)

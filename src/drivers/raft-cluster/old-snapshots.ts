@@ -1,4 +1,4 @@
-/** Snapshots that lie on the nodes: those go that are old enough and whose content is in a good recovery point; never the newest. */
+/** Prunes old snapshots on the nodes and selects obsolete WAL segments. */
 import type { SnapshotExpiry } from '../../contract/results.ts'
 import { seconds } from '../../core/duration.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -7,6 +7,7 @@ import { digestOf, listingScript, readListing } from './listing.ts'
 import { doLongOn, doOn, line, type Node, nodesOf, type Origin, unreachable } from './node.ts'
 import { fact } from './parts.ts'
 
+/** Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot. */
 export async function expireSnapshots(
   { config }: Origin,
   { signal, onProgress }: DriverContext,
@@ -16,7 +17,7 @@ export async function expireSnapshots(
   const found: SnapshotExpiry = { removed: 0, unproved: 0 }
   for (const node of nodesOf(config)) {
     onProgress({ phase: `snapshots on ${node.name}` })
-    // Left to the next time: the cluster may well run without it.
+    // Skip unreachable nodes until the next run. The cluster may be running without them.
     if ((await unreachable(node, signal)) !== undefined) continue
     const folder = `${node.dataDir}/${config.folders.snapshots}`
     for (const name of await oldOn(node, folder, seconds(keep), signal)) {
@@ -30,7 +31,7 @@ export async function expireSnapshots(
   return found
 }
 
-/** The content of the snapshot alone, by the digest that a listing of it has. */
+/** Returns the digest of a recovery point's snapshot files, as `digestFiles` computes it. */
 const contentOf = (manifest: Manifest) => fact(manifest, 'snapshot', 'sha256')
 
 async function oldOn(node: Node, folder: string, keepSeconds: number, signal: AbortSignal): Promise<string[]> {
@@ -41,7 +42,7 @@ async function oldOn(node: Node, folder: string, keepSeconds: number, signal: Ab
   )
   const [now = '0', ...lines] = said.split('\n').filter((text) => text !== '')
   const all = lines.map((text) => ({ at: Number(text.slice(0, text.indexOf(' '))), name: text.slice(text.indexOf(' ') + 1) }))
-  // By its name or by its time: the node starts with it, and without it not at all.
+  // Keep the newest snapshot by name and the newest by time, because the node cannot start without its latest snapshot.
   const newest = [
     all
       .map(({ name }) => name)

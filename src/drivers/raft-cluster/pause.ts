@@ -1,6 +1,8 @@
 /**
- * Writes are paused by us only under a mark of ours, which stands on the nodes before the pause begins: whoever finds it
- * later resumes them. A pause that somebody else began has no mark, and is never ended here.
+ * Pauses and resumes writes for a cold backup.
+ *
+ * A marker is written to the nodes before the pause, so that any later attempt can resume writes. A pause without a marker was started by
+ * someone else and is never ended.
  */
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -10,14 +12,14 @@ import { doOn, line, type Node, nodesOf, type Origin, stagesOf, unreachable, wri
 
 export interface Pausing {
   since: number
-  /** They were paused before: it is not ours to end. */
+  /** True if writes were already paused. Holdfast then leaves them paused. */
   byOthers: boolean
 }
 
 const MARK = 'paused'
 const markOf = (node: Node, source: string, id: string): string => join(stagesOf(node, source), id, MARK)
 
-/** Writes take place again once this ends, whatever happens in it. */
+/** Runs `act` with writes paused. Resumes them afterwards, even on failure, unless they were already paused. */
 export async function paused<T>(origin: Origin, context: DriverContext, id: string, act: (pausing: Pausing) => Promise<T>): Promise<T> {
   const { config } = origin
   const { signal } = context
@@ -34,7 +36,7 @@ export async function paused<T>(origin: Origin, context: DriverContext, id: stri
   }
 }
 
-/** On every node that can be reached: the leader may be another one by the time that somebody looks. */
+/** Writes the marker to every reachable node, because the leader may change before it is read. */
 async function mark({ config, source }: Origin, id: string, signal: AbortSignal): Promise<void> {
   const nodes = await reachable(config, signal)
   if (nodes.length === 0)
@@ -56,8 +58,8 @@ async function reachable(config: Origin['config'], signal?: AbortSignal): Promis
 }
 
 /**
- * Resumes writes that were paused for this point, or for whichever of the source, and takes the marks away. Not stopped by
- * whatever stopped the backup.
+ * Resumes writes that were paused for the recovery point `id`, or for any backup of the source, and removes the markers. Ignores
+ * cancellation.
  */
 export async function resumeOurs(origin: Origin, context: Pick<DriverContext, 'onProgress'>, id?: string): Promise<void> {
   const { config, source } = origin
@@ -69,7 +71,7 @@ export async function resumeOurs(origin: Origin, context: Pick<DriverContext, 'o
       const mark = marks.get(found.id) ?? { nodes: found.nodes, on: [] }
       marks.set(found.id, { ...mark, on: [...mark.on, node] })
     }
-  // One that lacks on a node which had it: that pause has not begun, or is over, and what is paused now somebody else paused.
+  // A marker that is missing from one of its nodes means that the pause never began or has ended. Any current pause is then someone else's.
   const ours = [...marks.values()].some((mark) => nodes.every((node) => !mark.nodes.includes(node.name) || mark.on.includes(node)))
   if (ours) {
     context.onProgress({ phase: 'resume writes' })
@@ -94,7 +96,7 @@ async function marksOn(node: Node, source: string): Promise<Mark[]> {
 
 const TRIES = 3
 
-/** Read back: only then it has happened. */
+/** Resumes writes and confirms the result in the leader's metrics. */
 async function resume({ config }: Origin): Promise<void> {
   let problem = 'they are still paused'
   for (let count = 0; count < TRIES; count += 1) {

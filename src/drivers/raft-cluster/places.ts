@@ -3,25 +3,25 @@ import { isAbsolute, join, relative } from 'node:path'
 import type { RaftClusterConfig } from './config.ts'
 import { nodesOf } from './node.ts'
 
-/** As it was restored: nobody writes to it afterwards. */
+/** Directory of the restored data within a scratch directory. It is never modified after the restore. */
 export const dataIn = (dir: string): string => join(dir, 'data')
-/** A copy for a node that is started, or for a replay. */
+/** Directory of the writable copy that a scratch node or a WAL replay uses. */
 export const nodeIn = (dir: string): string => join(dir, 'node')
 export const walIn = (dir: string): string => join(dir, 'wal')
 
-/** What the folders of the state are called in a point, and where each is below dataDir. */
+/** Maps the directory names in the state archive to their paths relative to `dataDir`. */
 export const layoutOf = ({ folders }: Pick<RaftClusterConfig, 'folders'>): Record<string, string> => ({
   snapshots: folders.snapshots,
   store: folders.store,
 })
 
-/** Of a node whose data folder is `dataDir`: inside of it where that is so on the nodes of the source. */
+/** Returns the configuration directory for a restored `dataDir`. It is inside `dataDir` if it is on the source's first node. */
 export function configIn(dataDir: string, config: Pick<RaftClusterConfig, 'nodes'>): string {
   const inside = configBelow(config)
   return inside === undefined ? `${dataDir}.config` : join(dataDir, inside)
 }
 
-/** The folder of the configuration below dataDir, or undefined where it is elsewhere. */
+/** Returns the first node's `configDir` relative to its `dataDir`, or undefined if it is not inside. */
 export function configBelow(config: Pick<RaftClusterConfig, 'nodes'>): string | undefined {
   const [{ dataDir, configDir }] = nodesOf(config)
   const way = relative(dataDir, configDir)

@@ -1,4 +1,4 @@
-/** Whether a backup of this cluster can succeed, before it is begun. Changes nothing. */
+/** Read-only checks that a Raft cluster backup can succeed. */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
@@ -31,7 +31,7 @@ export async function preflight(origin: Origin, { signal, onProgress }: DriverCo
   }
 }
 
-/** A node that nobody named is not stopped and cleared by a restore: it would bring back what it has. */
+/** Checks that every member is configured. A restore would not stop or clear an unlisted node, which would bring its old data back. */
 function members({ members: there }: Info, nodes: readonly Node[]): Finding {
   const unknown = there.filter(({ addr }) => !nodes.some((node) => node.addr === addr)).map(({ addr }) => addr)
   return {

@@ -11,7 +11,10 @@ import { configPart, fact, untarScript } from './parts.ts'
 
 const HOOK_MS = 3 * 3_600_000
 
-/** After it the files of every node can be reached, and each has its configuration. What is there already stays as it is. */
+/**
+ * Runs the `provision` hook for missing machines and restores missing configuration directories with the current addresses. Existing
+ * configuration is not changed.
+ */
 export async function provision(origin: Origin, context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<void> {
   const { config } = origin
   const { signal, onProgress } = context
@@ -58,7 +61,7 @@ async function placeConfig(
   await doOn(node, line('mv', '-T', making, node.configDir), { signal })
 }
 
-/** Members whose address is another one now, by the names of the nodes. */
+/** Returns the old and new address of each node whose address has changed since the backup. */
 export function movedMembers({ config }: Origin, manifest: Manifest): { from: string; to: string }[] {
   return nodesOf(config).flatMap(({ name, addr }) => {
     const from = fact(manifest, 'members', name)
@@ -66,7 +69,10 @@ export function movedMembers({ config }: Origin, manifest: Manifest): { from: st
   })
 }
 
-/** By way of words that stand nowhere: one node may have got the address that another one had. The longest first: it may begin with another. */
+/**
+ * Returns `sed` expressions that update the addresses. They substitute placeholders first, because a node may now have another node's old
+ * address. Longer addresses are replaced first, because a shorter address may be their prefix.
+ */
 function addressEdits(origin: Origin, manifest: Manifest): string[] {
   const moved = movedMembers(origin, manifest).sort((a, b) => b.from.length - a.from.length)
   const literally = (text: string) => text.replaceAll(/[.[\]*^$\\/|]/g, '\\$&')

@@ -4,13 +4,13 @@ import type { Manifest } from '../../core/records.ts'
 import type { Restored, RestoreTarget } from '../driver.ts'
 import { gapped, type Route } from './wal.ts'
 
-/** Later than every entry. */
+/** A replay target later than every entry. */
 const NEVER = '9999-12-31T23:59:59Z'
 export const untilOf = (to: RestoreTarget): string => to.time ?? NEVER
 
 export type Stopped = NonNullable<Restored['stoppedAt']>
 
-/** A log that is torn or damaged is no matter of another try. */
+/** Converts a failed replay to INTEGRITY, because a retry cannot fix truncated or damaged WAL. */
 export function unplayable(error: unknown, { archive }: Route, signal: AbortSignal): unknown {
   if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
   return new HoldfastError('INTEGRITY', `Cannot replay the log in ${archive.name}: ${error.message}`, {
@@ -20,12 +20,15 @@ export function unplayable(error: unknown, { archive }: Route, signal: AbortSign
   })
 }
 
-/** From what the command printed. Throws TARGET_OUT_OF_RANGE, TARGET_NOT_REACHED where the archive ended too early. */
+/**
+ * Returns where the replay stopped, based on the output of `commands.walReplay`.
+ * @throws TARGET_OUT_OF_RANGE if a gap may precede the target, and TARGET_NOT_REACHED if the archive ends before it.
+ */
 export function stoppedAt(said: string, to: RestoreTarget, manifest: Manifest, way: Route): Stopped {
   const { archive } = way
   const { time, stopped_before: next } = readReport(said)
   if (next === undefined && to.time !== undefined) {
-    // Nothing after the target was seen: what is missing may be of before it.
+    // The replay saw no entry after the target, so entries before the target may be missing.
     if (way.gap) throw gapped(archive.name, way.gap)
     const end = way.segments.at(-1)?.archivedAt
     if (!end || way.wholeUntil.getTime() < Date.parse(to.time))
@@ -41,7 +44,7 @@ export function stoppedAt(said: string, to: RestoreTarget, manifest: Manifest, w
   return { paused: false, ...(typeof time === 'string' && { time }) }
 }
 
-/** Whether an entry of after the target was there: then none of before it can be lacking at the end of the log. */
+/** Returns true if the replay saw an entry after the target, which shows that the WAL reaches the target. */
 export const sawBeyond = (said: string): boolean => readReport(said).stopped_before !== undefined
 
 function readReport(said: string): { time?: unknown; stopped_before?: unknown } {

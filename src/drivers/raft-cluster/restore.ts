@@ -1,4 +1,4 @@
-/** A recovery point as a folder laid out as a node's data folder; where the source says how, one node runs on a copy of it. */
+/** Restores a recovery point to a local data directory and, if `scratch` is configured, starts a node on a copy of it. */
 import { mkdir, rename, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -51,7 +51,7 @@ export async function restore(
   }
 }
 
-/** One that does not start is what verify says, with why. */
+/** Starts the scratch node. A failed start is ignored here, because verification reports it with its cause. */
 async function tryNode({ config }: Origin, { signal, onProgress }: DriverContext, dir: string, replayed: boolean): Promise<void> {
   onProgress({ phase: 'start a node' })
   if (!replayed) await copyForNode(config, dir)
@@ -61,7 +61,7 @@ async function tryNode({ config }: Origin, { signal, onProgress }: DriverContext
   })
 }
 
-/** On a copy: what was restored stays as it was captured. */
+/** Replays the WAL on a copy, so that the restored files can still be compared with the manifest. */
 async function replay(
   origin: Origin,
   context: DriverContext,
@@ -102,7 +102,7 @@ export async function fillData(
   for (const [part, place] of Object.entries(layoutOf(config))) {
     await mkdir(dirname(join(data, place)), { recursive: true, mode: 0o700 })
     await rename(join(unpacked, part), join(data, place)).catch((error: NodeJS.ErrnoException) => {
-      // Only a cold point has a store.
+      // Only a cold backup contains a store.
       if (error.code !== 'ENOENT') throw error
     })
   }
@@ -116,7 +116,7 @@ export async function fillData(
   await placeConfig(origin, manifest, dir)
 }
 
-/** Of the first node that has one: commands that work on a data folder may look for it there. */
+/** Moves the first available node configuration into the data directory, if the source keeps it there. Offline commands may need it. */
 async function placeConfig({ config }: Origin, manifest: Manifest, dir: string): Promise<void> {
   const names = nodesOf(config).map(({ name }) => name)
   const captured = manifest.artifacts.flatMap((artifact) => nodeOfConfig(artifact) ?? [])
@@ -137,7 +137,7 @@ async function lookAt({ config }: Origin, dir: string): Promise<string> {
   return describe(commandOf(config, 'verifyChecksums', { dataDir: dataIn(dir) }))
 }
 
-/** Stops the node and removes the folder. May be called twice, and by another process than the one that started it. */
+/** Stops the scratch node and removes its directory. Idempotent, and may be called from any process. */
 export async function destroy(dir: string): Promise<void> {
   await requireOwnFolder(dir)
   await stopMarked(dir)

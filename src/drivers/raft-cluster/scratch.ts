@@ -1,4 +1,4 @@
-/** One node on a copy of a restored point, alone in a cluster of its own: on loopback, on a port of its own, with no archive. */
+/** Runs a single-node scratch cluster on a copy of the restored data, on a free loopback port and without WAL archiving. */
 import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
@@ -12,7 +12,7 @@ import { ask, filled, leaderOf, metricsOf } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
 import { configIn, dataIn, nodeIn } from './places.ts'
 
-/** A source of a single node: that one. */
+/** A source configuration that contains only the scratch node. */
 export type Alone = RaftClusterConfig
 
 const NOTE = 'node.json'
@@ -25,7 +25,7 @@ const aloneAt = (config: RaftClusterConfig, dir: string, addr: string): Alone =>
   nodes: { scratch: { url: `http://${addr}`, dataDir: nodeIn(dir), configDir: configIn(nodeIn(dir), config), shell: ['sh', '-c'] } },
 })
 
-/** The node that runs in the folder, or undefined where none answers. */
+/** Returns the configuration of the scratch node in `dir`, or undefined if it does not respond. */
 export async function runningIn(config: RaftClusterConfig, dir: string, signal?: AbortSignal): Promise<Alone | undefined> {
   const addr = await readFile(join(dir, NOTE), 'utf8').catch(ifMissing(undefined))
   if (addr === undefined) return undefined
@@ -34,7 +34,7 @@ export async function runningIn(config: RaftClusterConfig, dir: string, signal?:
   return node && (await metricsOf(alone, node, signal)) ? alone : undefined
 }
 
-/** A folder that a node may write to: what was restored stays as it is. */
+/** Creates a writable copy of the restored data and writes the `scratch.config` files for it. */
 export async function copyForNode(config: RaftClusterConfig, dir: string): Promise<void> {
   const node = nodeIn(dir)
   await stopMarked(dir)
@@ -46,7 +46,7 @@ export async function copyForNode(config: RaftClusterConfig, dir: string): Promi
   const addr = `127.0.0.1:${await freePort()}`
   const [host = '', port = ''] = addr.split(':')
   const folder = configIn(node, config)
-  // The configuration that was captured names the other nodes, and an archive that is not for this one.
+  // Discard the backed-up configuration, which names the production nodes and their WAL archive.
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })
   const values = { addr, host, port, dataDir: node }
@@ -54,7 +54,10 @@ export async function copyForNode(config: RaftClusterConfig, dir: string): Promi
   await writeFile(join(dir, NOTE), addr)
 }
 
-/** Starts it, or leaves it as it runs. Throws PROCESS_FAILED with the end of its log where it does not come up. */
+/**
+ * Starts the scratch node unless it is already running.
+ * @throws PROCESS_FAILED with the end of its log if the node exits.
+ */
 export async function startNode(config: RaftClusterConfig, dir: string, signal: AbortSignal): Promise<Alone> {
   const { scratch } = config
   if (!scratch)
@@ -70,7 +73,7 @@ export async function startNode(config: RaftClusterConfig, dir: string, signal: 
   const values = { addr, host, port, dataDir: node, configDir: configIn(node, config) }
   const words = scratch.start.map((word) => filled(word, values))
   await rm(join(dir, ENDED), { force: true })
-  // It outlives this call, and is found again by its mark.
+  // The node outlives this call. Cleanup finds it by a marker in its environment.
   const script = `( "$@" </dev/null >>${LOG} 2>&1; echo $? >${ENDED} ) </dev/null >/dev/null 2>&1 &`
   await run({ program: 'setsid', args: ['sh', '-c', script, 'sh', ...words], cwd: dir, env: markOf(dir) }, { signal })
   const alone = aloneAt(config, dir, addr)

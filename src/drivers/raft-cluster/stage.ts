@@ -1,6 +1,8 @@
 /**
- * What a point is made of, kept on the leader under the point's id until it is uploaded: the snapshot as a hard link, which
- * the node's own clean-up does not take away, and for a cold point copies of what changes. A later try finds it again.
+ * Takes a snapshot on the leader and stages it there under the recovery point's ID until it is uploaded.
+ *
+ * The snapshot is hard-linked if possible, so that the node's own cleanup cannot remove it. A cold backup also copies the store. Later
+ * attempts reuse the staged files.
  */
 import { createHash } from 'node:crypto'
 import { join } from 'node:path'
@@ -24,7 +26,7 @@ const stageSchema = z.object({
   cold: z.boolean(),
   pausedSeconds: z.number().optional(),
   pausedByOthers: z.boolean().optional(),
-  /** BLAKE3 would need a program that hosts do not have. */
+  /** Digest of the file listing. It uses SHA-256, because the nodes usually have no BLAKE3 program. */
   sha256: z.string(),
 })
 export type Stage = z.infer<typeof stageSchema>
@@ -44,7 +46,7 @@ export async function makeStage(origin: Origin, context: DriverContext, { id, ki
   return { node: stage.node, at: stage.at }
 }
 
-/** On whichever node it was made. */
+/** Searches all reachable nodes for the staged snapshot of a recovery point. */
 export async function findStage(origin: Origin, id: string, signal: AbortSignal): Promise<Stage | undefined> {
   for (const node of nodesOf(origin.config)) {
     if ((await unreachable(node, signal)) !== undefined) continue
@@ -54,16 +56,16 @@ export async function findStage(origin: Origin, id: string, signal: AbortSignal)
   return undefined
 }
 
-/** Removes it, and the folder around it where nothing else is in it. Harmless where there is nothing. */
+/** Removes a staged snapshot, and its parent directory if that is then empty. Idempotent. */
 export async function removeStage(origin: Origin, id: string, signal: AbortSignal): Promise<void> {
   await sweep(origin, signal, (folder) => line('rm', '-rf', '--', join(folder, id)))
 }
 
-/** Of points before this one, on nodes that could not be reached at the time: one source has one backup at a time. */
+/** Removes snapshots that earlier backups left on nodes that were unreachable. This is safe because a source runs one backup at a time. */
 const removeOthers = (origin: Origin, id: string, signal: AbortSignal): Promise<void> =>
   sweep(origin, signal, (folder) => `${line('find', folder, '-mindepth', '1', '-maxdepth', '1', '!', '-name', id)} -exec rm -rf -- {} +`)
 
-/** A node that cannot be reached is left to the next backup. */
+/** Runs a cleanup script on each reachable node. The next backup cleans up the others. */
 async function sweep({ config, source }: Origin, signal: AbortSignal, script: (folder: string) => string): Promise<void> {
   for (const node of nodesOf(config)) {
     if ((await unreachable(node, signal)) !== undefined) continue
@@ -74,7 +76,7 @@ async function sweep({ config, source }: Origin, signal: AbortSignal, script: (f
   }
 }
 
-/** Writes are paused for as long as it takes to copy on the node's own disk, not for the upload. */
+/** Stages a cold backup. Writes are paused only for the snapshot and the local copy, not for the upload. */
 async function cold(origin: Origin, context: DriverContext, id: string): Promise<Stage> {
   const { config } = origin
   const { node } = await leaderOf(config, context.signal)
@@ -131,7 +133,7 @@ async function keep(origin: Origin, context: DriverContext, id: string, taken: T
     ...(pausing && { pausedSeconds: (performance.now() - pausing.since) / 1000, pausedByOthers: pausing.byOthers }),
     sha256: sumOf(listed),
   }
-  // Last: only a whole one is found again.
+  // Write the record last, so that only a complete staging directory is reused.
   await writeOn(node, join(folder, STAGE), JSON.stringify(stage), signal)
   return stage
 }
@@ -140,7 +142,9 @@ const copy = (how: string, from: string, to: string): string => line('cp', how, 
 
 const TRIES = 3
 
-/** A leader that changes meanwhile writes an entry of its own into the store: then once more. */
+/**
+ * Copies the store and compares the copy. Retries on a difference, because a leader change writes an entry even while writes are paused.
+ */
 async function copyStore(node: Node, from: string, to: string, signal: AbortSignal): Promise<void> {
   let wrong: string[] = []
   for (let count = 0; count < TRIES; count += 1) {
@@ -160,7 +164,7 @@ export const listOn = async (node: Node, folder: string, signal: AbortSignal): P
 
 export const listStage = (node: Node, folder: string, signal: AbortSignal): Promise<Listed[]> => listOn(node, filesIn(folder), signal)
 
-/** Of a listing as a whole. */
+/** Returns the SHA-256 of a listing's names, sizes and checksums. */
 export const sumOf = (listed: readonly Listed[]): string =>
   createHash('sha256')
     .update(JSON.stringify(listed.map(({ name, bytes, sha256 }) => [name, bytes, sha256])))

@@ -1,6 +1,8 @@
 /**
- * Puts a filled folder in the place of a cluster: all nodes stopped, what they have moved aside, the first started on what was
- * filled, the others empty so that they follow it. What is under way stands in a note: a second try goes on, an undo goes back.
+ * Commits or rolls back a restore in place of a Raft cluster.
+ *
+ * The commit stops all nodes, moves their data away and starts the first node on the staged data. The other nodes start empty and replicate
+ * from it. A journal on the first node allows a retry to resume and a rollback to undo the commit.
  */
 import { dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -14,24 +16,24 @@ import { asideOf, doOn, isThere, line, type Node, nodesOf, type Origin, readOn, 
 
 export interface Swap {
   confirm: string
-  /** `<node>/<folder>` of what was filled: nothing else is put in place. */
+  /** `<node>/<directory>` of the staged data. Only this directory is committed. */
   made: string
-  /** Throws unless the live cluster is the one that was confirmed. */
+  /** Throws unless the live cluster matches the confirmation. */
   confirmed(): Promise<void>
 }
 
 interface Note {
   made: string
   confirm: string
-  /** Ends the names under which what was there is kept; the same at each try. */
+  /** Timestamp suffix of the directories that keep the old data. All attempts use the same value. */
   stamp: string
 }
 
 const noteOf = (node: Node): string => asideOf(node, 'restore-under-way.json')
 const keptOf = (node: Node, note: Pick<Note, 'stamp'>): string => asideOf(node, `pre_restore_${note.stamp}`)
-/** In the kept folder: everything has been moved there. */
+/** Marker file in the old data directory, created after all data has been moved there. */
 const MOVED = '.moved'
-/** In the kept folder of the first node, once the swap has ended. */
+/** Marker file in the first node's old data directory, created when the commit is complete. */
 const DONE = '.replaced-by'
 
 export async function swap(origin: Origin, manifest: Manifest, wanted: Swap, context?: DriverContext): Promise<Swapped> {
@@ -104,7 +106,7 @@ async function replace(origin: Origin, manifest: Manifest, { first, filled, note
   await comeUp(config, manifest, { first, bootstrap: movedMembers(origin, manifest).length > 0 }, context)
 }
 
-/** Once only: when it is repeated, what stands there is the new state. */
+/** Moves a node's data to its old data directory. The marker prevents a retry from moving the restored data too. */
 async function moveAside(origin: Origin, node: Node, note: Note, signal: AbortSignal | undefined): Promise<void> {
   const kept = keptOf(node, note)
   const moves = partsOf(origin).map(
@@ -118,10 +120,10 @@ async function moveAside(origin: Origin, node: Node, note: Note, signal: AbortSi
   )
 }
 
-/** The folders that are a node's state. */
+/** Returns the directories that hold a node's state, relative to `dataDir`. */
 const partsOf = ({ config: { folders } }: Origin): string[] => [folders.raft, folders.store]
 
-/** One that kept its log would bring it back: it may be longer than what was restored. */
+/** Checks that the other nodes are empty. A remaining Raft log could be longer than the restored log and override it. */
 async function requireCleared(origin: Origin, first: Node, signal: AbortSignal | undefined): Promise<void> {
   for (const node of nodesOf(origin.config)) {
     if (node.name === first.name) continue
@@ -134,7 +136,7 @@ async function requireCleared(origin: Origin, first: Node, signal: AbortSignal |
   }
 }
 
-/** Undoes what a swap began and did not end, and starts the nodes as before. Harmless where none did. */
+/** Rolls back an unfinished commit and restarts the nodes. Does nothing unless a reachable node has a journal. */
 export async function putBack(origin: Origin): Promise<void> {
   const { config } = origin
   for (const first of nodesOf(config)) {
@@ -149,8 +151,8 @@ export async function putBack(origin: Origin): Promise<void> {
 }
 
 /**
- * First what came in the place of nothing goes, then the mark of that, and only then the rest comes back: killed anywhere
- * and repeated, nothing that came back is taken for what has to go.
+ * Moves a node's old data back. It first deletes new directories that have no old counterpart, then the marker, and then moves the old
+ * directories. With this order, a retry never mistakes old data for new data and deletes it.
  */
 async function moveBack(origin: Origin, node: Node, note: Note): Promise<void> {
   const kept = keptOf(node, note)
@@ -188,7 +190,7 @@ function otherUnderWay(node: Node, note: Note): HoldfastError {
   })
 }
 
-/** A swap of the same folder that has ended. */
+/** Returns the timestamp of a completed commit of the same staging directory, if any. */
 async function finished(first: Node, made: string): Promise<Pick<Note, 'stamp'> | undefined> {
   const all = asideOf(first, 'pre_restore_')
   const found = await doOn(

@@ -9,18 +9,19 @@ import { doOn, line, type Node, nodesOf } from './node.ts'
 
 export interface Taken {
   node: Node
-  /** The file or folder among the node's snapshots. */
+  /** Name of the file or directory in the node's snapshot directory. */
   name: string
   index: number
-  /** Entries before it was begun, and once it was there: what it holds is between. */
+  /** Entry count before the request. The snapshot holds between this count and `entriesAtMost`, the count after completion. */
   entriesAtLeast: number
   entriesAtMost: number
   at: string
 }
 
-/** A look found that the one that was asked does not lead any more, or is gone: the next one is asked. */
+/** Signals that the snapshot must be requested again, for example because the leader changed or is unreachable. */
 class Moved extends Error {}
 
+/** Requests a snapshot from the leader and waits until its metrics report completion. Retries on the new leader after a leader change. */
 export async function takeSnapshot(config: RaftClusterConfig, context: DriverContext): Promise<Taken> {
   const timeoutMs = seconds(config.snapshotTimeout) * 1000
   const { signal } = context
@@ -51,7 +52,7 @@ async function takeOnce(config: RaftClusterConfig, context: DriverContext): Prom
     requireKnown(config, reply.leader)
     throw new Moved(`${node.name} does not lead any more`)
   }
-  // One that is under way may have been begun before what has to be in this one.
+  // A snapshot that is already running may lack recent entries, so request a new one after it.
   if (reply.status === 409 && (await metricsOf(config, node, signal))?.snapshotInProgress === 1)
     throw new Moved('another snapshot was under way')
   if (!reply.ok)
@@ -71,7 +72,7 @@ async function takeOnce(config: RaftClusterConfig, context: DriverContext): Prom
   return { node, name, index: after.snapshotIndex, entriesAtLeast: before.totalEntries, entriesAtMost: after.totalEntries, at }
 }
 
-/** It was asked whether it leads a moment ago: where it names a leader that nobody configured, waiting helps nobody. */
+/** Fails immediately if the node redirects to a leader that is not configured, because a retry would not help. */
 function requireKnown(config: RaftClusterConfig, leader: string | undefined): void {
   const known = nodesOf(config).map(({ addr }) => addr)
   if (leader === undefined || known.includes(leader)) return
@@ -86,7 +87,7 @@ interface Awaited {
   before: Metrics
   wanted: number
 }
-/** After this long without one under way and without its index, it is not coming. */
+/** How long to wait for a requested snapshot to start before requesting it again. */
 const BEGIN_MS = 10_000
 
 async function finished(
@@ -114,7 +115,7 @@ async function finished(
   return until(look, { timeoutMs, everyMs: 200, what: `the snapshot on ${node.name}`, signal })
 }
 
-/** Where the answer names what it makes; otherwise the newest is it. */
+/** Extracts the snapshot's name and index from the response, if present. Without a name, the caller uses the newest snapshot. */
 function saidBy(text: string): { name?: string; index?: number } {
   try {
     const { name, index } = JSON.parse(text) as { name?: unknown; index?: unknown }

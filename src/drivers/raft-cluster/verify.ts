@@ -1,4 +1,4 @@
-/** Every assertion of a proof: the files as they were captured, the engine's own check, and a node that runs on them. */
+/** Verifies restored Raft data: file checksums, the engine's own check, and queries on a scratch node. */
 import { stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -39,7 +39,7 @@ const OFFLINE = 'only the files were checked, because the source has no scratch.
 const NOT_STARTED: Assertion = { name: 'node', ok: true, expected: OFFLINE, actual: OFFLINE }
 const unasked = (name: string): Assertion => ({ name, ok: false, expected: 'an answer', actual: `not asked: ${OFFLINE}` })
 
-/** Each file by its digest: of a snapshot that is the content itself. */
+/** Compares the count, total size and checksums of the restored files with the manifest. */
 async function filesEqual(
   config: RaftClusterConfig,
   { signal, onProgress }: DriverContext,
@@ -58,7 +58,7 @@ async function filesEqual(
   ]
 }
 
-/** By the names that they have in a point. */
+/** Lists the restored files under the paths that they have in the state archive. */
 export async function listData(config: RaftClusterConfig, data: string, signal: AbortSignal): Promise<Listed[]> {
   const files: Listed[] = []
   for (const [part, place] of Object.entries(layoutOf(config))) {
@@ -75,7 +75,7 @@ export async function listData(config: RaftClusterConfig, data: string, signal: 
 }
 const LISTING_BYTES = 256 * 1024 * 1024
 
-/** What the engine itself says of the files. */
+/** Runs `commands.verifyChecksums` on the restored files. */
 async function checksums(config: RaftClusterConfig, { signal }: DriverContext, data: string): Promise<Assertion> {
   const name = 'verify-checksums'
   const expected = 'ends with 0'
@@ -103,7 +103,7 @@ async function started(
   }
 }
 
-/** Of a hot snapshot the cluster says only what there was before it and after it; of a cold one both are the same. */
+/** Checks that the entry count is between the counts before and after the snapshot. They are equal for a cold backup. */
 async function totalEntries(alone: Alone, { signal }: DriverContext, manifest: Manifest): Promise<Assertion> {
   const [least, most] = ['entries at least', 'entries at most'].map((name) => Number(fact(manifest, 'snapshot', name)))
   const expected = least === most ? String(least) : `${least} to ${most}`
@@ -117,7 +117,7 @@ async function totalEntries(alone: Alone, { signal }: DriverContext, manifest: M
   }
 }
 
-/** What `stats` says of one node. */
+/** Returns the `total_entries` value that `commands.stats` prints for a node. */
 export async function entriesOf(config: RaftClusterConfig, addr: string, signal?: AbortSignal): Promise<number> {
   const said = await ask(config, 'stats', { addr }, signal)
   const entries = /^total_entries[\s:=]+(\d+)\s*$/m.exec(said)?.[1]

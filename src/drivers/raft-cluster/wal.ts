@@ -1,4 +1,4 @@
-/** The archive of the cluster's log: which entries it has, where some are missing, and how a replay gets its segments. */
+/** Reads the cluster's WAL archive, plans and checks point-in-time replays, and keeps the histories before and after a restore apart. */
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -18,19 +18,19 @@ import type { Origin } from './node.ts'
 import { fact } from './parts.ts'
 
 export interface Times {
-  /** By whoever archived it: a store may have it since later. */
+  /** When the archiver recorded the segment. The store's own timestamp may be later. */
   archivedAt: Date
-  /** All entries up to then are in it or in those before it; a segment that was shipped late is of long before. */
+  /** All entries up to this time are in this segment or earlier ones. It is well before `archivedAt` if archiving was delayed. */
   wholeUntil: Date
 }
 
 export interface WalArchive {
   name: string
-  /** In the order of their entries. */
+  /** Sorted by entry number. */
   segments: LogSegment[]
-  /** The repository of a copy that is read in its place: it ends where the last run that copied has brought it. */
+  /** Name of the replica repository, if it is read instead of the primary. Its WAL ends at the last replication run. */
   copyIn?: string
-  /** What could not be read where it was looked for first. */
+  /** Warnings about segments that were unreadable and were read from another repository. */
   damaged: string[]
   times(segment: LogSegment): Promise<Times>
   fetch(segment: LogSegment, into: string, signal: AbortSignal): Promise<void>
@@ -38,20 +38,23 @@ export interface WalArchive {
 
 type Wal = NonNullable<RaftClusterConfig['wal']>
 
-/** As a point names it: the names of segments do not tell one history from another, so that each has an archive of its own. */
+/** Returns the archive name that recovery points record. Each history needs its own archive, because segment names do not identify it. */
 export const archiveNameOf = (wal: Wal): string => ('archive' in wal ? wal.archive : wal.dir)
 
 export const namesOf = (wal: RaftClusterConfig['wal']): string => wal?.names ?? NAMES
 
 type From = Pick<Origin, 'config' | 'archive'>
 
-/** By the name that a point gives it, which may be one of before the cluster was restored. */
+/** Opens an archive by its recorded name, which may predate a restore. A name that starts with `/` is a local directory. */
 export async function openArchive({ config, archive }: From, name: string, options?: { together?: boolean }): Promise<WalArchive> {
   const names = namesOf(config.wal)
   return name.startsWith('/') ? fromFolder(name, names) : fromRepository(name, names, archive, options)
 }
 
-/** The one that the cluster writes now. */
+/**
+ * Returns the name of the archive that the cluster currently writes to.
+ * @throws TARGET_OUT_OF_RANGE if the source has no archive.
+ */
 export function archiveOfSource({ wal }: Pick<RaftClusterConfig, 'wal'>): string {
   if (wal) return archiveNameOf(wal)
   throw new HoldfastError('TARGET_OUT_OF_RANGE', 'Cannot recover to a point in time: the source has no archive of its log', {
@@ -113,7 +116,7 @@ function segmentOf(names: string, name: string, archivedAt: Date): LogSegment | 
   return entries && { name, ...entries, archivedAt }
 }
 
-/** In the order of their entries; what has no such name is none. */
+/** Returns the segments sorted by entry number. Ignores files whose names do not match the pattern. */
 export const segmentsOf = (names: string, held: readonly Held[]): LogSegment[] =>
   inOrder(held.map(({ name, archivedAt }) => segmentOf(names, name, archivedAt)))
 
@@ -121,14 +124,14 @@ const inOrder = (segments: readonly (LogSegment | undefined)[]): LogSegment[] =>
   segments.filter((segment) => segment !== undefined).sort(byEntries)
 
 export interface Way {
-  /** Those that have entries after the beginning, up to the first gap. */
+  /** Segments with entries after the start entry, up to the first gap. */
   segments: LogSegment[]
-  /** The last entry that can be reached. */
+  /** The last reachable entry. */
   through: number
   gap?: Gap
 }
 
-/** On from an entry: segments of two leaders may overlap. */
+/** Collects the contiguous segments after entry `index`. Segments from different leaders may overlap. */
 export function wayFrom(index: number, segments: readonly LogSegment[]): Way {
   const way: Way = { segments: [], through: index }
   for (const segment of segments) {
@@ -145,7 +148,10 @@ export interface Route extends Way {
   wholeUntil: Date
 }
 
-/** The way from a point; throws TARGET_OUT_OF_RANGE where entries that may belong to the target are missing. */
+/**
+ * Plans the replay from a recovery point to a target.
+ * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if entries before the target may be missing.
+ */
 export async function routeTo(from: From, to: RestoreTarget, manifest: Manifest): Promise<Route> {
   requireTime(to)
   if (to.time !== undefined && Date.parse(to.time) < Date.parse(manifest.consistency.time))
@@ -162,12 +168,14 @@ export async function routeTo(from: From, to: RestoreTarget, manifest: Manifest)
   const times = last && (await archive.times(last))
   if (times) way.segments.push({ ...last, archivedAt: times.archivedAt })
   const wholeUntil = times?.wholeUntil ?? new Date(manifest.consistency.time)
-  // For a target before the end of what lies before the gap nothing may be missing, and the replay will tell.
+  // A gap after the target may be harmless. `requireTargetReached` decides after the replay.
   if (way.gap && (to.time === undefined || Date.parse(to.time) >= wholeUntil.getTime())) throw gapped(archive.name, way.gap)
   return { ...way, archive, wholeUntil }
 }
 
-/** A copy is kept by the needs of the points beside it: it may have what its own repository has not any more. */
+/**
+ * Finds the segments after a recovery point. On a gap, also searches the replicas, which may retain segments that the primary has pruned.
+ */
 async function wayOf(from: From, manifest: Manifest): Promise<Way & Pick<Route, 'archive'>> {
   const [name, index] = [archiveOfPoint(manifest), Number(fact(manifest, 'snapshot', 'index'))]
   const archive = await openArchive(from, name)
@@ -177,7 +185,7 @@ async function wayOf(from: From, manifest: Manifest): Promise<Way & Pick<Route, 
   return { ...wayFrom(index, whole.segments), archive: whole }
 }
 
-/** What whoever restores by a copy of the log has to know. */
+/** Returns a note on where the WAL ends if it was read from a replica. */
 export function notesOf({ archive, segments, through }: Route): string[] {
   if (archive.copyIn === undefined) return []
   const end = segments.at(-1)
@@ -201,7 +209,10 @@ export function gapped(name: string, { from, to }: Gap): HoldfastError {
   })
 }
 
-/** The newest point that is not later than the target and from which the way is whole. */
+/**
+ * Selects the newest recovery point at or before the target.
+ * @throws TARGET_OUT_OF_RANGE if there is none, or if its WAL has a gap before the target.
+ */
 export async function baseFor(from: From, to: RestoreTarget, manifests: readonly Manifest[]): Promise<Manifest> {
   requireTime(to)
   const until = to.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(to.time)
@@ -209,7 +220,7 @@ export async function baseFor(from: From, to: RestoreTarget, manifests: readonly
   const [newest] = manifests
     .filter((manifest) => {
       const own = fact(manifest, 'wal', 'archive')
-      // The end of the log is that of the present history.
+      // `latest` refers to the current history, so the recovery point must use the current archive.
       return Date.parse(manifest.consistency.time) <= until && (to.latest ? own === now : own !== undefined)
     })
     .sort((a, b) => Date.parse(b.consistency.time) - Date.parse(a.consistency.time))
@@ -236,7 +247,7 @@ export function requireTime(to: RestoreTarget): void {
   })
 }
 
-/** All segments of the way, in a folder. */
+/** Downloads all segments of a replay into a directory. */
 export async function fetchRoute({ archive, segments }: Route, into: string, { signal, onProgress }: DriverContext): Promise<void> {
   await mkdir(into, { recursive: true, mode: 0o700 })
   for (const [parts, segment] of segments.entries()) {
@@ -245,7 +256,7 @@ export async function fetchRoute({ archive, segments }: Route, into: string, { s
   }
 }
 
-/** Each stretch without a gap. A recovery begins with a recovery point that is as old as it or younger. */
+/** Returns the contiguous ranges of the archive and the gaps between them. A recovery needs a recovery point from within the range. */
 export function windowOf({ segments }: WalArchive): Windows {
   const windows: Windows['windows'] = []
   const gaps: Windows['gaps'] = []

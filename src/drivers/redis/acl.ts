@@ -1,4 +1,4 @@
-/** The users of a server, which no RDB holds. Passwords are there as hashes only, as the server itself shows them. */
+/** Backs up and restores ACL users, which an RDB file does not contain. Passwords appear only as hashes, as in `ACL LIST`. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Client } from './connect.ts'
 
@@ -9,7 +9,7 @@ export async function usersOf(client: Client): Promise<string> {
   return `${[...lines].sort().join('\n')}\n`
 }
 
-/** Makes each user what the text says; others stay. May be repeated. */
+/** Applies the users in `ACL LIST` output and returns their names. Leaves other users unchanged. Idempotent. */
 export async function setUsers(client: Client, text: string): Promise<string[]> {
   const users = text.trimEnd().split('\n').map(rulesOf)
   for (const { name, rules } of users) {
@@ -44,7 +44,7 @@ const loginOf = (rules: readonly string[]): string =>
     .sort()
     .join(' ')
 
-/** `user <name> <rule> …`, where a rule may be a selector: words in brackets. */
+/** Parses `user <name> <rule> …`. A rule may be a selector: several words in parentheses. */
 function rulesOf(line: string): { name: string; rules: string[] } {
   const [, name, rest] = /^user (\S+) (.*)$/.exec(line) ?? []
   if (name === undefined || rest === undefined)

@@ -5,12 +5,13 @@ import { type Client, infoOf, type Keyspace, keyspaceOf, settingOf } from './con
 import { entryOf, graphsIn } from './facts.ts'
 import { countGraph } from './graph-read.ts'
 
+/** Server counters, read before and after a save to detect concurrent writes. */
 export interface Glance {
   runId: string
-  /** Goes up with every write, and down to what came since with every save. */
+  /** Number of writes since the last save. */
   changes: number
   saves: number
-  /** Keys that went by themselves, which counts as no write. */
+  /** Number of expired and evicted keys, which are not counted in `changes`. */
   gone: number
   keyspace: Keyspace
   databases: number
@@ -30,13 +31,16 @@ export async function glance(client: Client): Promise<Glance> {
   }
 }
 
-/** Whether certainly nobody wrote between the two. */
+/** Returns true if the data certainly did not change between the two readings. */
 function atRest(before: Glance, after: Glance): boolean {
   if (before.runId !== after.runId || before.gone !== after.gone) return false
   return after.saves === before.saves ? after.changes === before.changes : after.saves === before.saves + 1 && after.changes === 0
 }
 
-/** Keys of each database, and nodes and edges of each graph. Says nothing where somebody wrote: then nothing can be said. */
+/**
+ * Compares the RDB's key, node and edge counts with the live server. Skipped if the data changed during the backup.
+ * @throws INTEGRITY if the counts differ.
+ */
 export async function requireSame(
   live: Client,
   { before, after, inventory }: { before: Glance; after: Glance; inventory: Inventory },
@@ -45,7 +49,7 @@ export async function requireSame(
   const wrong: string[] = []
   const graphs = graphsIn(inventory)
   for (const db of new Set([...Object.keys(before.keyspace), ...Object.keys(after.keyspace)])) {
-    // The record of queries of a graph is a key that the module writes when it likes.
+    // Skip databases with graphs, because the module writes its query telemetry key at arbitrary times.
     if (graphs.some((graph) => String(graph.db) === db)) continue
     const has = after.keyspace[db]?.keys ?? 0
     const held = Number(inventory[`db ${db}`]?.['keys'] ?? 0)
@@ -68,6 +72,6 @@ async function graphsThatDiffer(live: Client, after: Glance, inventory: Inventor
     if (nodes !== held?.['nodes'] || edges !== held?.['edges'])
       wrong.push(`${entry} has ${nodes} nodes and ${edges} edges and the RDB ${held?.['nodes']} and ${held?.['edges']}`)
   }
-  // What was written while they were counted is no difference.
+  // Ignore differences if the data changed while the graphs were counted.
   return atRest(after, await glance(live)) ? wrong : []
 }

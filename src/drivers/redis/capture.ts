@@ -1,6 +1,7 @@
 /**
- * One capture: the RDB, which is one moment, checked by the engine, loaded into a scratch server before it counts, and
- * described and exported from there. So what stands beside the RDB is of exactly its moment, whatever is written meanwhile.
+ * Backs up Redis: fetches the RDB file, checks it and, unless `load` is off, loads it into a scratch server.
+ *
+ * The inventory and the graph exports are read from the scratch server, so they match the RDB file regardless of concurrent writes.
  */
 import { createReadStream } from 'node:fs'
 import { link, rm } from 'node:fs/promises'
@@ -25,8 +26,8 @@ import { type Glance, glance, requireSame } from './at-rest.ts'
 import { lookDir, savedFile, type Work } from './work.ts'
 
 /**
- * Looks at the server; where its file is to be taken, has it save and keeps the file under the name of the point, so that
- * an upload that is tried again asks nothing of the server. Over the network nothing is left anywhere before the upload.
+ * Reads the server's counters. With `fetch: folder`, also triggers a save and keeps the file under the recovery point's ID, so that a
+ * retried upload needs no new save.
  */
 export async function snapshot(work: Work, context: DriverContext, { id }: CaptureRequest): Promise<Snapshot> {
   const server = await work.server()
@@ -51,7 +52,7 @@ export async function removeSnapshot(work: Work, id: string): Promise<void> {
 
 export async function capture(work: Work, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
   const dir = lookDir(work, request.id, request.attempt)
-  // What an earlier try left on this worker; one that is only frozen finds its folder gone and fails.
+  // Remove the directories of earlier attempts. A stale attempt fails when its directory is gone.
   for (let earlier = 1; earlier < request.attempt; earlier += 1) await destroyScratch(lookDir(work, request.id, earlier))
   await makeScratch(dir)
   try {
@@ -124,7 +125,7 @@ interface Looked {
   artifacts: Artifact[]
 }
 
-/** Loads the RDB: one that does not load never becomes a point. */
+/** Loads the RDB file, builds the inventory and exports the graphs. If the file does not load, the backup fails. */
 async function look(work: Work, context: DriverContext, { dir, databases, before, after, sink, omissions }: Looking): Promise<Looked> {
   const { config } = work
   const { signal } = context

@@ -4,19 +4,23 @@ import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 
 export interface RdbFacts {
-  /** When the server began to write it, which is the moment that it holds. */
+  /** When the server began the save. The file holds the data as of this time. */
   at: Date
   bytes: number
   keys: number
   expires: number
   version: string
-  /** Bytes of memory that the data took on the server. */
+  /** Memory that the data used on the server, in bytes. */
   usedMemory: number
-  /** `off` where the server is configured to write none. */
+  /** `off` if the server is configured with `rdbchecksum no`. */
   checksum: 'crc64' | 'off'
 }
 
-/** Throws INTEGRITY where the file is damaged, cut, or goes on after its end; VERSION_UNFIT where the program is too old for it. */
+/**
+ * Runs `redis-check-rdb` on a file and returns its metadata.
+ * @throws INTEGRITY if the file is damaged, truncated or has trailing bytes.
+ * @throws VERSION_UNFIT if the program is too old for the file's format.
+ */
 export async function checkRdb(program: string, file: string, signal?: AbortSignal): Promise<RdbFacts> {
   const { stdout, exitCode } = await run({ program, args: [file] }, { accept: [0, 1], signal })
   const tooNew = /Can't handle RDB format version (\d+)/.exec(stdout)
@@ -53,7 +57,7 @@ function damaged(file: string, why: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `the RDB file ${file} is damaged: ${why}`, {
     object: file,
     next: 'check the disk and the log of the server, then back up again',
-    // Another save of the same data is another file.
+    // Retryable, because a new save produces a new file.
     retryable: true,
   })
 }

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with: a Redis, or a FalkorDB, which is a Redis with graphs in it. */
+/** Configuration schema for Redis sources, including FalkorDB, which is Redis with a graph module. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { secret } from '../../config/schema/values.ts'
@@ -64,6 +64,7 @@ const shape = z.strictObject({
   address: z.string().default('127.0.0.1').describe('address of this worker that the server can reach. Needed to restore in place'),
 })
 
+/** Schema of a source with `driver: redis`. `fetch: folder` requires `host` and `dataDir`. */
 export const redisSource = shape
   .refine(({ fetch, host, dataDir }) => fetch !== 'folder' || (host !== undefined && dataDir !== undefined), {
     path: ['fetch'],

@@ -9,8 +9,8 @@ export interface Confirmed {
 }
 
 /**
- * Where the server is, and which of all that ever ran there: a restart is to be confirmed anew, since it may have loaded
- * something else. Nothing of the contents, which change while somebody reads the fingerprint.
+ * Returns `<host:port>/<run_id>`. A restart changes it and needs a new confirmation, because the server may have loaded other data. The
+ * data itself is not included, because it changes constantly.
  */
 export async function fingerprintOf(client: Client, place: string): Promise<string> {
   return `${place}/${(await infoOf(client, 'server'))['run_id']}`

@@ -1,4 +1,4 @@
-/** Connections to a Redis server; every failure has a code, names the place and never the password. */
+/** Connects to a Redis server and reads its state, identity and version. Errors name the address and never include the password. */
 import { readFile } from 'node:fs/promises'
 import { Redis, type RedisOptions } from 'ioredis'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -7,7 +7,7 @@ import type { RedisSourceConfig } from './config.ts'
 
 export type Client = Redis
 
-/** Where the server is and who asks; made anew for each call, since it holds the password. */
+/** A server's address and credentials. It is resolved for each use, because it holds the password. */
 export interface Server {
   host: string
   port: number
@@ -40,13 +40,13 @@ function parseUrl(text: string): URL {
 
 export const placeOf = ({ host, port }: Server): string => `${host}:${port}`
 
-/** Runs `use` with a connection that is ended afterwards in any case. */
+/** Runs `use` with a new connection and always closes it afterwards. */
 export async function withServer<T>(server: Server, use: (client: Client) => Promise<T>, options: RedisOptions = {}): Promise<T> {
   const { tls, ...rest } = server
   return withClient({ ...options, ...rest, ...(tls && { tls: await tlsOf(server) }) }, placeOf(server), use)
 }
 
-/** The same over a socket in the file system. */
+/** Like `withServer`, over a Unix socket. */
 export async function withSocket<T>(path: string, password: string | undefined, use: (client: Client) => Promise<T>): Promise<T> {
   return withClient({ path, ...(password !== undefined && { password }) }, path, use)
 }
@@ -54,7 +54,7 @@ export async function withSocket<T>(path: string, password: string | undefined, 
 async function withClient<T>(options: RedisOptions, place: string, use: (client: Client) => Promise<T>): Promise<T> {
   const client = new Redis({
     ...options,
-    // Numbers of 64 bits stay whole.
+    // Return numbers as strings, to preserve 64-bit integers.
     stringNumbers: true,
     lazyConnect: true,
     connectTimeout: 15_000,
@@ -69,7 +69,7 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   const unwatch = watchClient(client, place)
   try {
     await client.connect()
-    // A server that refuses writes can still be read, and needs a backup more than ever.
+    // Test the connection, but tolerate MISCONF: a server that refuses writes can still be backed up.
     await writeRefusal(client)
     return await use(client)
   } catch (error) {
@@ -80,7 +80,10 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   }
 }
 
-/** Every reply is progress, also to a poll: the loops that poll Redis continue only while it reports that it saves or loads. */
+/**
+ * Reports every reply as progress to the watchdog. This includes polls, which continue only while Redis reports that it is saving or
+ * loading.
+ */
 function watchClient(client: Client, place: string): (() => void) | undefined {
   const watchdog = currentWatchdog()
   let bytesRead = 0
@@ -97,7 +100,7 @@ function watchClient(client: Client, place: string): (() => void) | undefined {
 
 const PROBE_MS = 15_000
 
-/** While the request runs, a save on the server is progress: a replica receives nothing until the RDB is written. */
+/** Counts a running save as progress of `request`, because a replica receives nothing until the RDB is written. */
 export function watchSave<T>(server: Server, request: Promise<T>): Promise<T> {
   const isSaving = async (client: Client) => {
     const info = await infoOf(client, 'persistence')
@@ -127,7 +130,7 @@ export async function writeRefusal(client: Client): Promise<string | undefined> 
   }
 }
 
-/** Describes a MISCONF `reply`: that the server refuses writes, why, and how to end that. */
+/** Describes a MISCONF `reply`: why the server refuses writes and how to fix it. */
 export function describeRefusal(place: string, reply: string): string {
   return /AOF/.test(reply)
     ? `${place} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
@@ -148,7 +151,10 @@ const REFUSED = /^(WRONGPASS|NOAUTH|ERR invalid password|ERR AUTH|ERR Client sen
 const GONE =
   /Connection is closed|ECONN|ENOENT|EPIPE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|max retries|certificate|SSL|TLS|^LOADING|^MASTERDOWN/i
 
-/** What went wrong, said by its first cause: a client that was refused only says that its connection is closed. */
+/**
+ * Converts a client error to a `HoldfastError`. After a rejected connection the client reports only "Connection is closed", so the first
+ * connection error (`lost`) is used instead.
+ */
 function explained(place: string, error: unknown, lost: unknown): unknown {
   if (error instanceof HoldfastError) return error
   const cause = /Connection is closed|max retries/i.test(messageOf(error)) && lost !== undefined ? lost : error
@@ -176,9 +182,9 @@ function explained(place: string, error: unknown, lost: unknown): unknown {
   return error
 }
 
-/** What INFO says, by name. */
+/** Returns the fields of the given `INFO` sections by name. */
 export async function infoOf(client: Client, ...sections: string[]): Promise<Record<string, string>> {
-  // One section for each call: that is what every version understands.
+  // Request one section per call, because older servers accept only one.
   const texts = await Promise.all(sections.map((section) => client.info(section)))
   const lines = texts.join('\r\n').split(/\r?\n/)
   return Object.fromEntries(
@@ -186,7 +192,7 @@ export async function infoOf(client: Client, ...sections: string[]): Promise<Rec
   )
 }
 
-/** A setting of the server, or undefined where it may not be asked or there is none. */
+/** Returns a configuration value, or undefined if it does not exist or `CONFIG GET` is not allowed. */
 export async function settingOf(client: Client, name: string): Promise<string | undefined> {
   const reply = await client.config('GET', name).catch((error: unknown) => {
     if (/^(NOPERM|ERR unknown command)/.test(messageOf(error))) return []
@@ -195,7 +201,7 @@ export async function settingOf(client: Client, name: string): Promise<string | 
   return (reply as string[])[1]
 }
 
-/** Keys of each database that has any. */
+/** Key counts of the non-empty databases. */
 export interface Keyspace {
   [db: string]: { keys: number; expires: number }
 }
@@ -209,7 +215,7 @@ export async function keyspaceOf(client: Client): Promise<Keyspace> {
   return Object.fromEntries(counted)
 }
 
-/** For the programs of Redis: the password by environment. */
+/** Returns the connection arguments for `redis-cli`. The password is passed in the environment. */
 export function cliOf({ host, port, username, password, tls }: Server): { args: string[]; env: Record<string, string> } {
   const option = (name: string, value: string | undefined) => (value ? [name, value] : [])
   const secure = tls ? ['--tls', ...option('--cacert', tls.caFile), ...option('--cert', tls.certFile), ...option('--key', tls.keyFile)] : []

@@ -7,10 +7,10 @@ export interface GraphName {
   name: string
 }
 
-/** How a graph is called in an inventory. */
+/** Returns a graph's key in the inventory. */
 export const entryOf = ({ db, name }: GraphName): string => (db === 0 ? `graph ${name}` : `graph ${name} of db ${db}`)
 
-/** The graphs of an inventory. */
+/** Lists the graphs in an inventory. */
 export function graphsIn(inventory: Inventory = {}): GraphName[] {
   return Object.entries(inventory)
     .filter(([entry]) => entry.startsWith('graph '))
@@ -22,7 +22,7 @@ export function graphsIn(inventory: Inventory = {}): GraphName[] {
 
 export const digestOf = (lines: readonly string[]): string => blake3(lines.join('\n')).toString('hex')
 
-/** Entry by entry; of each only what both looks were deep enough to see. */
+/** Compares two inventories and returns one check per entry. Digests are compared only if both inventories have them. */
 export function compareInventories(expected: Inventory, actual: Inventory): Assertion[] {
   const names = [...new Set([...Object.keys(expected), ...Object.keys(actual)])].sort()
   return names.map((name) => {
@@ -36,5 +36,5 @@ export function compareInventories(expected: Inventory, actual: Inventory): Asse
   })
 }
 
-/** Known to a look in full only. */
+/** Fields that exist only in inventories built at depth `digests`. */
 const SHALLOW: readonly string[] = ['digest']

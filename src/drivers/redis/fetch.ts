@@ -1,4 +1,4 @@
-/** How the RDB comes out of the server: over the replication protocol, or as the file that it saves. */
+/** Obtains an RDB file through replication or from the server's data directory, and checks its integrity. */
 import { link, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -9,7 +9,7 @@ import type { DriverContext } from '../driver.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { type Client, cliOf, infoOf, placeOf, refusalError, type Server, watchSave, withServer, writeRefusal } from './connect.ts'
 
-/** Into a file and not a pipe: in a pipe, 40 bytes of the protocol follow the RDB. */
+/** Downloads the RDB with `redis-cli --rdb`. It writes to a file, because in a pipe 40 bytes of protocol data follow the RDB. */
 export async function fetchByReplication(
   config: Pick<RedisSourceConfig, 'programs'>,
   server: Server,
@@ -46,7 +46,7 @@ export async function fetchByReplication(
   }
 }
 
-/** The error to report for a failed transfer: if the server refuses writes after a failed save, that matters more than `error`. */
+/** Returns the error to report for a failed transfer. If the server now refuses writes, that takes precedence over `error`. */
 export async function explainFailedSave(server: Server, error: unknown): Promise<unknown> {
   const reply = await withServer(server, writeRefusal).catch(() => undefined)
   return reply === undefined ? error : refusalError(placeOf(server), reply, error)
@@ -54,10 +54,7 @@ export async function explainFailedSave(server: Server, error: unknown): Promise
 
 const LONGEST_SAVE_MS = 6 * 3_600_000
 
-/**
- * Has the server save, and resolves when this very save has ended well. Not a save of somebody else's: one that runs
- * already began too early, and is waited for.
- */
+/** Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must finish first. */
 export async function saveAndWait(client: Client, place: string, { signal, onProgress }: DriverContext): Promise<void> {
   const wait = (what: string, check: () => Promise<boolean>) =>
     until(check, { timeoutMs: LONGEST_SAVE_MS, everyMs: 100, what: `${what} on ${place}`, signal })
@@ -73,7 +70,7 @@ export async function saveAndWait(client: Client, place: string, { signal, onPro
   await wait('the save to end', async () => {
     onProgress({ phase: 'save' })
     const now = await state()
-    // The count goes up when a save begins; one that is scheduled has not begun. The time has whole seconds.
+    // `rdb_saves` increases when a save begins, not when it is scheduled. Save times have a resolution of one second.
     if (now['rdb_bgsave_in_progress'] !== '0' || Number(now['rdb_saves']) <= saves) return false
     if (now['rdb_last_bgsave_status'] === 'ok' && Number(now['rdb_last_save_time']) >= asked) return true
     throw new HoldfastError('PROCESS_FAILED', `${place} could not save its data`, {
@@ -83,7 +80,7 @@ export async function saveAndWait(client: Client, place: string, { signal, onPro
   })
 }
 
-/** False while another save runs. While the append-only file is rewritten, the save is scheduled for right after. */
+/** Requests a save. Returns false if another save is running. During an AOF rewrite, the save is scheduled to follow it. */
 async function begin(client: Client): Promise<boolean> {
   try {
     await client.bgsave('SCHEDULE')
@@ -94,7 +91,7 @@ async function begin(client: Client): Promise<boolean> {
   }
 }
 
-/** The file that the server has saved, under a name of the point: by a link, so that a later save does not change it. */
+/** Hard-links or copies the saved file to `into`, so that a later save does not replace it. */
 export async function keepSaved(
   { dataDir = '', dbfilename }: RedisSourceConfig,
   { into, savedAfter }: { into: string; savedAfter: number },
@@ -103,7 +100,7 @@ export async function keepSaved(
   const found = await stat(saved).catch((error: unknown) => {
     throw unfit(saved, messageOf(error))
   })
-  // The clock of the file is that of this host; files of the same second may look older than they are.
+  // The modification time comes from this host's clock. Allow one second for coarse timestamps.
   if (found.mtimeMs < savedAfter - 1_000) throw unfit(saved, `it was not written by the save, but at ${found.mtime.toISOString()}`)
   const partial = `${into}.partial`
   await rm(partial, { force: true })

@@ -1,7 +1,7 @@
 /** Values of a graph as Cypher: decoded from the compact answers of FalkorDB, written so that it reads them again. */
 import { HoldfastError } from '../../core/errors.ts'
 
-/** A value in a compact answer: the number of its type, and what that type has. */
+/** A value in a compact FalkorDB reply: its type code and its data. */
 export type Cell = readonly [type: string, value: unknown]
 
 const NULL = '1'
@@ -39,7 +39,7 @@ const WRITERS: Readonly<Record<string, (value: unknown) => string>> = {
   '16': (value) => `duration({seconds: ${value}})`,
 }
 
-/** The fields of a map in an answer, by name. */
+/** Returns the entries of a map in a reply, sorted by name. */
 export function fieldsOf(value: unknown): [string, Cell][] {
   const flat = value as unknown[]
   return flat.flatMap((name, index) => (index % 2 === 0 ? [[String(name), flat[index + 1] as Cell] as [string, Cell]] : [])).sort(byName)
@@ -47,7 +47,7 @@ export function fieldsOf(value: unknown): [string, Cell][] {
 
 export const byName = ([a]: readonly [string, unknown], [b]: readonly [string, unknown]): number => (a < b ? -1 : a > b ? 1 : 0)
 
-/** A plain value of an answer, where only its text or its entries matter. */
+/** Converts a reply value to plain JavaScript values, without type codes. */
 export function plain([type, value]: Cell): unknown {
   if (type === '6') return (value as Cell[]).map(plain)
   return type === MAP ? Object.fromEntries(fieldsOf(value).map(([name, cell]) => [name, plain(cell)])) : type === NULL ? undefined : value
@@ -56,7 +56,10 @@ export function plain([type, value]: Cell): unknown {
 export const quoted = (text: string): string =>
   `'${text.replaceAll('\\', '\\\\').replaceAll("'", "\\'").replaceAll('\n', '\\n').replaceAll('\r', '\\r').replaceAll('\t', '\\t')}'`
 
-/** A label, a type or a property, whatever is in its name. */
+/**
+ * Quotes a label, relationship type or property name.
+ * @throws SOURCE_UNFIT if the name contains a backtick.
+ */
 export function named(name: string): string {
   if (!name.includes('`')) return `\`${name}\``
   throw new HoldfastError('SOURCE_UNFIT', `Cannot export a graph: Cypher cannot write the name ${name}`, {
@@ -65,7 +68,7 @@ export function named(name: string): string {
   })
 }
 
-/** Never to be read as a whole number. */
+/** Formats a floating-point number so that Cypher does not parse it as an integer. */
 function double(text: string): string {
   if (/nan/.test(text)) return '(0.0 / 0.0)'
   if (/inf/.test(text)) return text.startsWith('-') ? '(-1.0 / 0.0)' : '(1.0 / 0.0)'

@@ -1,6 +1,7 @@
 /**
- * A graph as commands that make it again, one on a line, for any version and for plain `redis-cli < file`; and a digest
- * of what it holds that does not depend on the numbers that nodes have.
+ * Exports a graph as commands, imports such an export and computes a graph's digest.
+ *
+ * The export has one command per line. It is independent of the server version and can be loaded with `redis-cli < file`.
  */
 import { blake3 } from '@napi-rs/blake-hash'
 import type { Client } from './connect.ts'
@@ -8,15 +9,15 @@ import { named, quoted } from './graph-cypher.ts'
 import { constraintsOf, type GraphConstraint, type GraphEdge, type GraphIndex, type GraphNode, indexesOf, readGraph } from './graph-read.ts'
 import { digestOf, type GraphName } from './facts.ts'
 
-/** While a graph is made, each node has its old number under this label: edges find their ends by it. */
+/** Temporary label and property that hold each node's original ID during an import, so that edges can find their endpoints. */
 export const HELPER = { label: '_Holdfast', key: '_holdfast' }
 
 const HELPER_NODE = `(n:${named(HELPER.label)})`
 
-/** Entities of one command, and about as many characters: one of millions would stop the server for long. */
+/** Maximum entities and approximate characters per command. A very large command would block the server for a long time. */
 const BATCH = { entities: 1_000, characters: 100_000 }
 
-/** The time that it takes to remove a label grows with the square of how many nodes lose it at once. */
+/** Nodes per command that removes the temporary label. The removal time grows quadratically with this number. */
 const CLEARED = 250
 
 export async function* exportGraph(client: Client, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
@@ -102,7 +103,7 @@ const constraintCommand = (graph: string, { type, label, properties, edge }: Gra
   ...properties,
 ]
 
-/** Equal for graphs that hold the same, in whatever order and under whatever numbers. */
+/** Returns a digest of a graph's nodes, edges, indexes and constraints that is independent of their order and IDs. */
 export async function graphDigest(client: Client, graph: GraphName, signal?: AbortSignal): Promise<string> {
   const nodes = new Map<number, string>()
   let sum = 0n
@@ -122,7 +123,7 @@ export async function graphDigest(client: Client, graph: GraphName, signal?: Abo
   return digestOf([BigInt.asUintN(256, sum).toString(16), ...definitions])
 }
 
-/** A line as `redis-cli` reads it: bare words, and others in quotes. */
+/** Formats a command as a line for `redis-cli`, quoting arguments if necessary. */
 export const commandLine = (words: readonly string[]): string => `${words.map(lineWord).join(' ')}\n`
 
 // biome-ignore lint/suspicious/noControlCharactersInRegex: these are what it is about
@@ -133,7 +134,7 @@ function lineWord(word: string): string {
   return `"${word.replace(/[\\"]/g, '\\$&').replace(CONTROL, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)}"`
 }
 
-/** The words of such a line. */
+/** Splits a line from `commandLine` into its arguments. */
 export function wordsOf(line: string): string[] {
   return [...line.matchAll(/"((?:[^"\\]|\\.)*)"|(\S+)/g)].map(([, inner, bare]) =>
     bare !== undefined

@@ -8,7 +8,7 @@ import { entryOf, type GraphName } from './facts.ts'
 import { wordsOf } from './graph-export.ts'
 import { rowsOf } from './graph-read.ts'
 
-/** Runs the commands of the export; the stream is read to its end, where it is found out whether it was whole. */
+/** Runs an export's commands against the graph `into`. Reads the stream to its end, where its integrity is checked. */
 export async function importGraph(client: Client, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
   await client.select(into.db)
   try {
@@ -37,7 +37,7 @@ async function runLine(client: Client, into: GraphName, line: string): Promise<v
 
 const LONGEST_MS = 3_600_000
 
-/** Indexes and constraints are made after the answer. */
+/** Waits until all indexes and constraints are operational. The server builds them asynchronously. */
 async function awaitDefinitions(client: Client, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
   const states = async (what: string) =>
     (await rowsOf(client, graph, `CALL db.${what}() YIELD status RETURN status`)).map(([cell]) => String(cell?.[1]))

@@ -1,4 +1,8 @@
-/** A graph read piece by piece: every node and edge, isolated, unlabelled, looped and parallel ones too, and its definitions. */
+/**
+ * Reads all nodes, edges, indexes and constraints of a FalkorDB graph in pages and formats their values as Cypher.
+ *
+ * Isolated and unlabeled nodes, self-loops and parallel edges are included.
+ */
 import type { Client } from './connect.ts'
 import { byName, type Cell, literal, named, plain } from './graph-cypher.ts'
 import type { GraphName } from './facts.ts'
@@ -6,7 +10,7 @@ import type { GraphName } from './facts.ts'
 export interface GraphNode {
   id: number
   labels: string[]
-  /** `` `name`: 'Ann' ``, in order. */
+  /** Cypher map entries sorted by name, such as `` `name`: 'Ann' ``. */
   properties: string
 }
 export interface GraphEdge {
@@ -17,7 +21,7 @@ export interface GraphEdge {
 }
 export type Piece = { nodes: GraphNode[] } | { edges: GraphEdge[] }
 
-/** Ids of one question: a range of ids is found by them, everything else would look at the whole graph each time. */
+/** Node IDs per query. An ID range uses a direct lookup, whereas other kinds of paging scan the whole graph for each page. */
 const PAGE = 2_000
 
 export async function countGraph(client: Client, graph: GraphName): Promise<{ nodes: number; edges: number }> {
@@ -106,7 +110,7 @@ function weightOf(info: unknown, property: string): string {
   return fields?.textWeight ?? '1'
 }
 
-/** Those that hold: one that failed when it was made forbids nothing. */
+/** Lists a graph's constraints. Omits constraints with status `FAILED`, which are not enforced. */
 export async function constraintsOf(client: Client, graph: GraphName): Promise<GraphConstraint[]> {
   const query = 'CALL db.constraints() YIELD type, label, properties, entitytype, status RETURN type, label, properties, entitytype, status'
   const rows = (await rowsOf(client, graph, query)).map((row) => row.map(plain))
@@ -120,7 +124,7 @@ export async function constraintsOf(client: Client, graph: GraphName): Promise<G
     }))
 }
 
-/** The rows of a query that only reads. */
+/** Runs a read-only query and returns its rows. */
 export async function rowsOf(client: Client, { db, name }: GraphName, query: string): Promise<Cell[][]> {
   await client.select(db)
   try {

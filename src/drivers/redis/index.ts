@@ -1,4 +1,4 @@
-/** Redis and FalkorDB: the RDB of one moment, loaded and described before it counts; each graph as Cypher beside it. */
+/** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { capture, removeSnapshot, snapshot } from './capture.ts'
@@ -10,6 +10,7 @@ import { destroyScratch } from './scratch.ts'
 import { verify } from './verify.ts'
 import { workOf } from './work.ts'
 
+/** Creates the driver for one Redis source. It connects only when an operation runs. */
 export async function createDriver(config: RedisSourceConfig, wiring: Pick<DriverWiring, 'source' | 'secret'>): Promise<SourceDriver> {
   const work = workOf(config, wiring)
   return {

@@ -1,4 +1,4 @@
-/** What a scratch server holds, as facts that a later restore of the same RDB must show again, whenever that is. */
+/** Builds the inventory of a scratch server: counts and digests that every later restore of the same RDB file must reproduce. */
 import type { Inventory } from '../../core/records.ts'
 import { type Client, keyspaceOf } from './connect.ts'
 import { digestOf, entryOf, type GraphName } from './facts.ts'
@@ -34,8 +34,8 @@ export async function inventoryOf(client: Client, look: Look): Promise<Inventory
 }
 
 /**
- * One step over the keys, counted by the server. Keys with a time are left out: once it has come they are no more to be
- * seen, though they are there.
+ * Lua script that counts the keys of one `SCAN` step by type. It skips keys with a TTL, which become invisible once they expire even though
+ * the replica keeps them.
  */
 const STEP = `
 local reply = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[2])
@@ -80,14 +80,16 @@ async function countTypes(client: Client, db: number, { signal, onProgress }: Lo
 }
 
 async function functionsOf(client: Client, { depth }: Look): Promise<Facts> {
-  // What a library defines follows from its code; the order in which its functions are listed does not.
+  // Compare only names and code. The code determines the functions, and their listing order varies.
   const libraries = ((await client.call('FUNCTION', 'LIST', 'WITHCODE')) as unknown[][])
     .map((library) => JSON.stringify(['library_name', 'library_code'].map((field) => library[library.indexOf(field) + 1])))
     .sort()
   return { libraries: libraries.length, ...(depth === 'digests' && { digest: digestOf(libraries) }) }
 }
 
-/** Of every key with its type and whether it ends, but not of graphs, streams' groups and the times themselves. */
+/**
+ * Returns `DEBUG DIGEST`. It covers each key, its type and whether it has a TTL, but not graph contents, consumer groups or expiry times.
+ */
 async function contentOf(client: Client): Promise<Facts> {
   return { digest: String(await client.call('DEBUG', 'DIGEST')), engine: await engineOf(client) }
 }

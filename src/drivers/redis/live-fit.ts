@@ -10,6 +10,7 @@ import { requireNoFailover } from './sentinel.ts'
 import { compareVersions, type Engine, engineIn, GRAPH_MODULE, modulesOf, programEngine, series } from './versions.ts'
 import type { Work } from './work.ts'
 
+/** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
 export async function requireFit({ config, server }: Work, client: Client, manifest: Manifest): Promise<void> {
   const info = await infoOf(client, 'server', 'replication', 'cluster', 'memory')
   await requireRole(client, info)
@@ -33,7 +34,7 @@ export async function requireFit({ config, server }: Work, client: Client, manif
   const folder = config.scratchDir ?? tmpdir()
   await mkdir(folder, { recursive: true })
   const { bavail, bsize } = await statfs(folder)
-  // The RDB of the point, and that of the server after it, for the comparison.
+  // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
   if (bavail * bsize < 2 * manifest.sizeBytes)
     throw new HoldfastError(
       'SPACE_SHORT',
@@ -55,7 +56,7 @@ export async function requireEmpty(client: Client): Promise<void> {
 async function requireRole(client: Client, info: Record<string, string>): Promise<void> {
   if (info['cluster_enabled'] === '1')
     throw unfit('the live server is a node of a cluster', 'restore to a new instance, and copy back what you need')
-  // A restore that was given up may have left it the replica of nobody.
+  // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
   const given = info['master_port'] === '0' || (await settingOf(client, 'masterauth'))?.startsWith(OWN_PASSWORD)
   if (info['role'] === 'slave' && !given) throw unfit('the live server is a replica', 'restore its master in place')
 }
@@ -82,10 +83,13 @@ async function requireSettings(client: Client, manifest: Manifest): Promise<void
     )
 }
 
-/** What a scratch server sends is of its own version: an older server does not read it. */
+/**
+ * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB that the scratch
+ * server sends.
+ */
 async function requireVersions(program: string, client: Client, live: Engine, manifest: Manifest): Promise<void> {
   const own = await programEngine(program)
-  // Whether the data of another engine can be read shows when the temporary server loads it, before anything is replaced.
+  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
   const was = manifest.versions[live.name] ?? live.version
   const isSame = own.name === live.name && series(own.version) === series(live.version)
   if (!isSame || compareVersions(series(live.version), series(was)) < 0)

@@ -1,4 +1,4 @@
-/** The line over which a live server reads what a scratch server holds, and its end. */
+/** Controls the temporary replication from a scratch server to the live server, and detects Sentinels that would interfere. */
 import { randomBytes } from 'node:crypto'
 import { createServer } from 'node:net'
 import { HoldfastError } from '../../core/errors.ts'
@@ -7,7 +7,7 @@ import type { DriverContext } from '../driver.ts'
 import { type Client, infoOf, settingOf } from './connect.ts'
 import { withScratch } from './scratch.ts'
 
-/** How passwords begin that are of a restore: found on a live server, one was left by a try that was killed. */
+/** Prefix of the replication passwords that a restore generates. It identifies a `masterauth` value left by a killed attempt. */
 export const OWN_PASSWORD = 'holdfast-'
 
 export interface Line {
@@ -17,7 +17,7 @@ export interface Line {
   password: string
 }
 
-/** A line that the live server can use as it is configured, where it knows a password for its master already. */
+/** Chooses the scratch server's port and credentials. Reuses the live server's `masterauth` and `masteruser` if they are configured. */
 export async function lineFor(live: Client, address: string): Promise<Line> {
   const port = await freePort(address)
   const password = await settingOf(live, 'masterauth')
@@ -27,7 +27,7 @@ export async function lineFor(live: Client, address: string): Promise<Line> {
   return { address, port, password, ...(username && { username }) }
 }
 
-/** The line of a scratch server that runs, and the name of its history, which is its alone. */
+/** Returns a running scratch server's connection settings and replication state, including its unique replication ID. */
 export async function lineOf(dir: string): Promise<Line & { replid: string; offset: number; role: string }> {
   return withScratch(dir, async (client) => {
     const info = await infoOf(client, 'replication')
@@ -44,8 +44,8 @@ export async function lineOf(dir: string): Promise<Line & { replid: string; offs
 }
 
 /**
- * The name of a history is new with its first reader: one that leaves at once, so that the name is known before the live
- * server comes, which goes on from it.
+ * Returns the scratch server's final replication ID. The ID changes when the first replica connects, so this sends a throwaway `PSYNC`
+ * before the live server connects.
  */
 export async function beginHistory(dir: string): Promise<string> {
   return withScratch(dir, async (client) => {
@@ -56,13 +56,13 @@ export async function beginHistory(dir: string): Promise<string> {
   })
 }
 
-/** Lets the live server read; from here on it takes no writes. */
+/** Makes the live server a replica of the scratch server. It refuses writes from then on. */
 export async function join(live: Client, { address, port, password }: Line): Promise<void> {
   if (password.startsWith(OWN_PASSWORD)) await live.config('SET', 'masterauth', password)
   await live.call('REPLICAOF', address, String(port))
 }
 
-/** The live server takes writes again, and forgets the line. */
+/** Promotes the live server, or points it to another master if one is given. Clears a generated `masterauth`. */
 export async function part(live: Client, ...where: [] | [string, string]): Promise<void> {
   await live.call('REPLICAOF', ...(where.length > 0 ? where : ['NO', 'ONE']))
   if ((await settingOf(live, 'masterauth'))?.startsWith(OWN_PASSWORD)) await live.config('SET', 'masterauth', '')
@@ -75,7 +75,7 @@ const LONGEST_MS = 6 * 3_600_000
 /** A replica that cannot store the RDB file requests it again forever, and refuses writes meanwhile. */
 const MAX_FULL_SYNCS = 3
 
-/** Resolves once the live server has all of it. */
+/** Waits until the live server has replicated all data. */
 export async function awaitSynced(live: Client, dir: string, { signal, onProgress }: DriverContext): Promise<void> {
   const fullSyncs = async () => Number((await withScratch(dir, (client) => infoOf(client, 'stats')))['sync_full'])
   const syncsBefore = await fullSyncs()

@@ -15,6 +15,7 @@ import { graphsWanted, usersWanted, type WantedGraph } from './parts.ts'
 import { GRAPH_MODULE, modulesOf } from './versions.ts'
 import type { Work } from './work.ts'
 
+/** Returns the steps that restore selected graphs and ACL users. Graphs are imported under staging names and then renamed. */
 export function livePartsOf(work: Work, choice: RestoreChoice) {
   const wantedOf = (manifest: Manifest) => graphsWanted(manifest, choice)
   return {
@@ -29,12 +30,12 @@ export function livePartsOf(work: Work, choice: RestoreChoice) {
       for (const { into } of wanted) if (choice.mode !== 'replace' && (await isThere(client, into))) throw taken(into)
     },
 
-    /** Each graph beside the one whose name it gets, and compared. */
+    /** Imports each graph under a staging name and verifies it. */
     async restoreAside(context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<{ database: string; bytes: number }> {
       const server = await work.server()
       const wanted = wantedOf(manifest)
       const users = usersWanted(manifest, choice)
-      // Nothing is made of them before the swap: damage has to show now all the same.
+      // Users are applied only in the commit. Read the artifact now to detect damage early.
       if (users) await textOf(source, users)
       await withServer(server, async (client) => {
         for (const graph of wanted) {
@@ -57,7 +58,7 @@ export function livePartsOf(work: Work, choice: RestoreChoice) {
         await requireServer(client, placeOf(server), confirmed)
         for (const graph of wantedOf(manifest)) {
           context.onProgress({ phase: entryOf(graph.into) })
-          // A straggler may have begun to make it again.
+          // Verify again, because a stale attempt may have started to import the graph again.
           if (await isThere(client, asideOf(manifest, graph)))
             await requireEqual(client, manifest.inventory, graph, asideOf(manifest, graph))
           const old = await rename(client, {
@@ -85,7 +86,7 @@ export function livePartsOf(work: Work, choice: RestoreChoice) {
 
 const asideOf = ({ id }: Manifest, { into }: WantedGraph): GraphName => ({ db: into.db, name: `holdfast_restore_${id}_${into.name}` })
 
-/** By the run, so that a second try knows it again and a second restore does not. */
+/** Returns the name under which the replaced graph is kept. It is the same for all attempts of a run and differs between runs. */
 const oldOf = ({ into }: WantedGraph, dir: string): GraphName => ({
   db: into.db,
   name: `${into.name}_pre_restore_${basename(dir).replace(/^restore-/, '')}`,
@@ -99,7 +100,7 @@ async function inDb<T>(client: Client, db: number, use: () => Promise<T>): Promi
 const isThere = (client: Client, { db, name }: GraphName): Promise<boolean> =>
   inDb(client, db, async () => Number(await client.exists(name)) === 1)
 
-/** With the record of its queries, which the module keeps beside it. */
+/** Deletes a graph and the query telemetry key that the module keeps for it. */
 const removeGraph = (client: Client, { db, name }: GraphName): Promise<unknown> =>
   inDb(client, db, () => client.del(name, `telemetry{${name}}`))
 
@@ -122,10 +123,10 @@ interface Renaming {
   replace: boolean
 }
 
-/** In one step for everybody who reads. Gives the name of the old one, where there is one. */
+/** Atomically renames the staged graph to its final name. Returns the new name of the replaced graph, if any. */
 async function rename(client: Client, { aside, into, old, replace }: Renaming): Promise<GraphName | undefined> {
   if (!(await isThere(client, aside))) {
-    // A try that was killed had renamed it already.
+    // An earlier attempt may already have renamed it.
     if (await isThere(client, into)) return (await isThere(client, old)) ? old : undefined
     throw new HoldfastError('NOT_FOUND', `Cannot put the restored graph in place: ${aside.name} is missing`, {
       object: aside.name,

@@ -1,6 +1,8 @@
 /**
- * All of a live server replaced without a restart: it becomes the replica of a scratch server that was filled and
- * compared, is compared itself while it takes no writes, and is opened again. Clients stay connected and may read.
+ * Replaces all data of a live Redis server without a restart.
+ *
+ * The server becomes a replica of a verified scratch server, is verified while it refuses writes, and is then promoted again. Clients stay
+ * connected and can read.
  */
 import { join as under } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -40,7 +42,7 @@ export interface Place {
   dir: string
 }
 
-/** A scratch server that another may read from. Its history's name tells it from one that a straggler makes. */
+/** Starts and verifies the scratch master. Returns its replication ID as `oid`, which distinguishes it from a stale attempt's server. */
 async function fill(
   work: Work,
   context: DriverContext,
@@ -58,7 +60,7 @@ async function fill(
       await verify(config, context, manifest, { kind: 'live', dir, connection: '', database: '' }, { depth: 'full', assertions: [] }),
     )
     await withScratch(dir, async (client) => {
-      // It would remove keys whose time has come, and the comparison would miss them.
+      // Disable active expiry, which would delete keys that the comparison expects.
       await client.call('DEBUG', 'SET-ACTIVE-EXPIRE', '0')
       await client.call('REPLICAOF', 'NO', 'ONE')
     })
@@ -76,7 +78,7 @@ async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { 
   const warnings: string[] = []
   await withServer(server, async (client) => {
     const info = await infoOf(client, 'replication')
-    // A server that was opened again remembers whose history it went on from.
+    // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
     if (info['role'] === 'master' && oid !== undefined && info['master_replid2'] === oid) return part(client)
     const line = await lineOf(dir).catch((error: unknown) => {
       throw new HoldfastError('NOT_FOUND', `the restored server in ${dir} does not run`, {
@@ -110,7 +112,7 @@ async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { 
         `${place} holds recovery point ${confirmed.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}, but could not be compared with it: ${unknown}`,
       )
     await awaitAppendOnly(client, context)
-    // A look that fails must not undo what is done.
+    // A failed Sentinel lookup must not fail the completed restore.
     notes.push(...wakeNotes(await sentinelsOf(server, client).catch(() => [])))
   })
   await destroyScratch(dir)
@@ -118,8 +120,9 @@ async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { 
 }
 
 /**
- * What the live server holds now, read from it and loaded: that works on any server, and sees everything. Gives the reason
- * where it cannot be done: the data was compared before the server read it, so that this keeps nobody from writing.
+ * Verifies the live server by loading its RDB into a scratch server, which works on any server and covers all data. If the comparison
+ * cannot run, returns the reason and lets the restore finish, because the staged data was already verified.
+ * @throws VERIFY_FAILED if the data differs.
  */
 async function compareLive(
   work: Work,
@@ -146,7 +149,7 @@ async function compareLive(
   } catch (error) {
     if (context.signal.aborted) throw error
     if (!(error instanceof HoldfastError) || error.code !== 'VERIFY_FAILED') return messageOf(error)
-    // Known to be wrong it is opened by nobody but a person.
+    // The data is wrong. Keep the server read-only, as a replica of an unreachable master, until an operator intervenes.
     await part(client, '127.0.0.1', '0')
     throw error
   } finally {
@@ -164,7 +167,7 @@ function requireGreen(manifest: Manifest, assertions: Assertion[]): void {
   })
 }
 
-/** The append-only file is written anew after it all was replaced: only then a restart brings it back. */
+/** Waits for the AOF rewrite that follows a full sync. Until it ends, the restored data would not survive a restart. */
 async function awaitAppendOnly(client: Client, { signal, onProgress }: DriverContext): Promise<void> {
   await until(
     async () => {
@@ -179,7 +182,7 @@ async function awaitAppendOnly(client: Client, { signal, onProgress }: DriverCon
   )
 }
 
-/** The live server takes writes again, if it reads from what is given up here. */
+/** Promotes the live server if it still replicates from this restore, and removes the scratch server. */
 async function giveUp(work: Work, dir: string): Promise<void> {
   const line = await lineOf(dir).catch(() => undefined)
   await withServer(await work.server(), async (client) => {

@@ -1,4 +1,4 @@
-/** A restore in the place of what a live server holds: all of it, or single graphs and users. */
+/** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { LiveRestore, RestoreChoice } from '../driver.ts'

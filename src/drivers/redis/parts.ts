@@ -1,4 +1,4 @@
-/** What of a point may be asked for by name: its graphs, and its users. */
+/** Names, selects and compares the artifacts and inventory entries in the manifest of a Redis recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { RestoreChoice } from '../driver.ts'
@@ -8,11 +8,14 @@ import type { GraphName } from './facts.ts'
 export interface WantedGraph {
   artifact: Artifact
   graph: GraphName
-  /** The name that it gets. */
+  /** Name and database of the restored graph. */
   into: GraphName
 }
 
-/** The graphs that are asked for. Throws INPUT_INVALID where the point has no such part, or a new name is given to more than one. */
+/**
+ * Returns the graphs selected by `parts`.
+ * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one graph.
+ */
 export function graphsWanted(manifest: Manifest, { parts = [], into }: RestoreChoice): WantedGraph[] {
   const graphs = manifest.artifacts.filter(({ role }) => role === 'graph').map((artifact) => ({ artifact, graph: graphOf(artifact) }))
   const wanted = parts
@@ -47,6 +50,6 @@ function graphOf({ part }: Artifact): GraphName {
   return { db: Number(db), name: decodeURIComponent(name ?? '') }
 }
 
-/** Where a point keeps the export of a graph; a name that no shell minds. */
+/** Returns the part name of a graph's export, encoded so that it is safe in a shell. */
 export const graphPart = ({ db, name }: GraphName): string =>
   `graphs/${db}/${encodeURIComponent(name).replace(/[!'()*]/g, (character) => `%${character.charCodeAt(0).toString(16)}`)}`

@@ -1,4 +1,4 @@
-/** Whether a capture of this server can succeed, before it is begun. Changes nothing. */
+/** Read-only checks that a Redis backup can succeed. */
 import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { HoldfastError } from '../../core/errors.ts'
@@ -134,7 +134,7 @@ const savesFinding = (place: string, info: Info, refusal: string | undefined): F
 
 /** Reports a replication transfer that would go through the server's disk, where a failure makes the server refuse writes. */
 async function transferFinding({ fetch }: Work['config'], client: Client, engine: Engine): Promise<Finding | undefined> {
-  // Valkey 9.1 sends the data to valkey-cli without its disk, whatever repl-diskless-sync says.
+  // Valkey 9.1 always sends the data to `valkey-cli` without using its disk, regardless of `repl-diskless-sync`.
   if (engine.name === 'valkey' && compareVersions(engine.version, '9.1') >= 0) return undefined
   if (fetch !== 'replication' || (await settingOf(client, 'repl-diskless-sync')) !== 'no') return undefined
   if (!(await settingOf(client, 'save')) || (await settingOf(client, 'stop-writes-on-bgsave-error')) !== 'yes') return undefined

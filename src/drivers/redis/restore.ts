@@ -1,4 +1,4 @@
-/** A point restored into a scratch server of its own: the whole RDB, or graphs of it from their export. */
+/** Restores an RDB file or selected graphs to a scratch server, and manages the lifecycle of scratch servers. */
 import { statfs } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
@@ -12,7 +12,7 @@ import { destroyScratch, makeScratch, rdbOf, socketOf, startScratch, withScratch
 
 export interface RestoreOptions {
   dir: string
-  /** It is to be used, and not only to be looked at: one that does not start is of no use. */
+  /** True if the instance is restored for use. A failed start then fails the restore instead of being left to verification. */
   promote?: boolean
   choice?: RestoreChoice
 }
@@ -31,7 +31,7 @@ export async function restoreScratch(
     else {
       await bringRdb(manifest, source, dir, context)
       await startScratch(scratch).catch((error: unknown) => {
-        // Damage is found by the proof, and shown there.
+        // Verification reports a server that cannot load the file.
         if (promote || context.signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') throw error
       })
     }
@@ -52,7 +52,10 @@ export async function restoreScratch(
   }
 }
 
-/** The RDB of the point, into the folder of a scratch server. */
+/**
+ * Downloads the recovery point's RDB file into a scratch directory.
+ * @throws SPACE_SHORT if it does not fit.
+ */
 export async function bringRdb(manifest: Manifest, source: ArtifactSource, dir: string, context: DriverContext): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
   const rdb = rdbArtifact(manifest)

@@ -16,15 +16,15 @@ import { type Client, infoOf, withSocket } from './connect.ts'
 
 export interface ScratchOptions {
   config: Pick<RedisSourceConfig, 'programs' | 'modules'>
-  /** Holds `dump.rdb`, or nothing for an empty server. */
+  /** Directory that holds `dump.rdb`. Without that file, the server starts empty. */
   dir: string
-  /** How many the source has. */
+  /** Number of databases on the source. */
   databases: number
-  /** Ends with the worker, where nobody looks at it later. */
+  /** If true, the server stops when the worker exits. */
   tied?: boolean
-  /** For another server that reads from it. */
+  /** TCP address and credentials for a replica to connect with. */
   listen?: { address: string; port: number; username?: string; password: string }
-  /** May be written to, where it is to be filled. */
+  /** If true, the server starts as a master and accepts writes. */
   writable?: boolean
   signal?: AbortSignal
 }
@@ -34,13 +34,17 @@ export const socketOf = (dir: string): string => join(shortPath(dir), 'redis.soc
 const confOf = (dir: string): string => join(dir, 'redis.conf')
 const logOf = (dir: string): string => join(dir, 'redis.log')
 
-/** An empty folder for it; what an earlier try left there goes first. */
+/** Creates an empty scratch directory. Removes any leftovers of an earlier attempt first. */
 export async function makeScratch(dir: string): Promise<void> {
   await destroyScratch(dir)
   await makeOwnFolder(dir)
 }
 
-/** Starts it; resolves once the RDB is loaded. Throws PROCESS_FAILED with the end of its log where it does not load. */
+/**
+ * Starts a scratch server on a Unix socket, without persistence, and waits until the RDB is loaded. Unless `writable` is set, it runs as a
+ * replica: replicas keep expired keys, so the same RDB always yields the same keys.
+ * @throws PROCESS_FAILED with the end of the server log if the RDB does not load.
+ */
 export async function startScratch(options: ScratchOptions): Promise<void> {
   const { dir, config, tied = false, signal } = options
   await linkShortPath(dir)
@@ -51,7 +55,7 @@ export async function startScratch(options: ScratchOptions): Promise<void> {
   await awaitLoaded(dir, signal)
 }
 
-/** Starts it again as it was, if it does not run. */
+/** Restarts a scratch server with its existing configuration, unless it is running. */
 export async function resumeScratch(config: ScratchOptions['config'], dir: string, signal?: AbortSignal): Promise<void> {
   await linkShortPath(dir)
   if ((await processesIn(dir)).length === 0)
@@ -59,14 +63,14 @@ export async function resumeScratch(config: ScratchOptions['config'], dir: strin
   await awaitLoaded(dir, signal)
 }
 
-/** Ends what runs in the folder and removes it. May be called twice, and by another process than the one that started it. */
+/** Stops the server and removes its directory. Idempotent, and may be called from any process. */
 export async function destroyScratch(dir: string): Promise<void> {
   await requireOwnFolder(dir)
   await stopProcessesIn(dir)
   await removeOwnFolder(dir)
 }
 
-/** With the password, where others may come over the network. */
+/** Runs `use` with a connection to the scratch server, using the password from its configuration if it has one. */
 export async function withScratch<T>(dir: string, use: (client: Client) => Promise<T>): Promise<T> {
   const conf = await readFile(confOf(dir), 'utf8').catch(() => '')
   const password = /^requirepass (.*)$/m.exec(conf)?.[1]
@@ -82,7 +86,7 @@ async function awaitLoaded(dir: string, signal: AbortSignal | undefined): Promis
       throw error
     })
     if (answer?.['loading'] === '0') return true
-    // Asked after it did not answer: one that ends in between is seen the next time.
+    // The process check follows the failed request. If the server exits after the check, the next poll detects it.
     if (answer === undefined && (await processesIn(dir)).length === 0) throw await notStarted(dir)
     return false
   }
@@ -95,7 +99,7 @@ async function notStarted(dir: string): Promise<HoldfastError> {
   return new HoldfastError('PROCESS_FAILED', `Cannot start a Redis server in ${dir}: ${lines}`, { object: dir, next: `read ${logOf(dir)}` })
 }
 
-/** The settings of the source are not taken over: they name files, modules and addresses that are not for a scratch server. */
+/** Builds the server configuration. The source's settings are not reused, because they name production files, modules and addresses. */
 function configuration({ config, dir, databases, tied, listen, writable }: ScratchOptions): string[] {
   const user = listen?.username ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`] : []
   const network = listen
@@ -113,7 +117,7 @@ function configuration({ config, dir, databases, tied, listen, writable }: Scrat
     `daemonize ${tied ? 'no' : 'yes'}`,
     `pidfile ${JSON.stringify(join(dir, 'redis.pid'))}`,
     `logfile ${JSON.stringify(logOf(dir))}`,
-    // Nobody can listen there.
+    // Port 0 is unreachable, so the server stays a replica without a master.
     ...(writable ? [] : ['replicaof 127.0.0.1 0']),
     'maxmemory 0',
     'activerehashing no',
@@ -126,5 +130,5 @@ function configuration({ config, dir, databases, tied, listen, writable }: Scrat
   ]
 }
 
-/** Without its record of queries, which is a key: looking at a graph would add one. */
+/** Detects FalkorDB, which is loaded with `CMD_INFO no`. Otherwise querying a graph would add a telemetry key. */
 const isFalkor = (path: string): boolean => /falkordb[^/]*\.so$/.test(path)

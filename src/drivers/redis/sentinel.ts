@@ -7,7 +7,7 @@ import { shellWord } from '../../core/shell.ts'
 import { happens } from '../../process/wait.ts'
 import { type Client, infoOf, type Server, withServer } from './connect.ts'
 
-/** On every server that it watches, each Sentinel says every two seconds who it is. */
+/** Channel on which each Sentinel announces itself every two seconds, on every server that it monitors. */
 const HELLO = '__sentinel__:hello'
 const DOWN_AFTER = 'down-after-milliseconds'
 const HOUR_MS = 3_600_000
@@ -15,14 +15,14 @@ const HOUR_MS = 3_600_000
 export interface Sentinel {
   host: string
   port: string
-  /** Its name for the server. */
+  /** The Sentinel's name for the monitored server. */
   master: string
-  /** How long a server may fail before it is replaced; undefined where the Sentinel does not answer this worker. */
+  /** How long the server may be down before a failover. Undefined if the Sentinel does not respond to this worker. */
   downAfterMs: number | undefined
 }
 
 export async function sentinelsOf(server: Server, client: Client): Promise<Sentinel[]> {
-  // Every user may ask this: who has no subscribers has no Sentinel.
+  // Check `INFO` first, because it needs no pub/sub permission. A server without subscribed channels has no Sentinel.
   if ((await infoOf(client, 'stats'))['pubsub_channels'] === '0') return []
   const [, subscribers] = (await client.call('PUBSUB', 'NUMSUB', HELLO)) as [string, string]
   if (Number(subscribers) === 0) return []
@@ -34,7 +34,11 @@ export async function sentinelsOf(server: Server, client: Client): Promise<Senti
   return Promise.all(found.map(async (one) => ({ ...one, downAfterMs: await askPatience(server, one) })))
 }
 
-/** Throws SOURCE_UNFIT with the commands that pause them. */
+/**
+ * Checks that no Sentinel would fail over during the restore. Sentinel treats a master that becomes a replica as failed and promotes
+ * another server, which results in two masters.
+ * @throws SOURCE_UNFIT with the commands that pause the Sentinels.
+ */
 export async function requireNoFailover(server: Server, client: Client): Promise<void> {
   const awake = (await sentinelsOf(server, client)).filter(({ downAfterMs = 0 }) => downAfterMs < HOUR_MS)
   if (awake.length === 0) return
@@ -55,14 +59,14 @@ export async function requireNoFailover(server: Server, client: Client): Promise
   )
 }
 
-/** What to do once the restore is over. */
+/** Returns reminders to re-enable failover after the restore. */
 export const wakeNotes = (sentinels: readonly Sentinel[]): string[] =>
   sentinels.map((one) => `Sentinel is still paused. Set your own value again, for example: ${commandFor(one, 30_000)}`)
 
 const commandFor = ({ host, port, master }: Sentinel, ms: number): string =>
   `redis-cli -h ${shellWord(host)} -p ${port} SENTINEL SET ${shellWord(master)} ${DOWN_AFTER} ${ms}`
 
-/** `address,port,run id,epoch,name of the master,…`, until that many have spoken. */
+/** Collects hello messages (`address,port,run id,epoch,master name,…`) until `count` Sentinels are found or 10 seconds pass. */
 async function hear(server: Server, many: number): Promise<Omit<Sentinel, 'downAfterMs'>[]> {
   const found = new Map<string, Omit<Sentinel, 'downAfterMs'>>()
   await withServer(server, async (client) => {

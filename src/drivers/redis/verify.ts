@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on a scratch server that a restore filled. */
+/** Verifies a restored Redis scratch server against the manifest's inventory and runs user-defined checks. */
 import { link } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -56,7 +56,7 @@ async function engineStarts(config: RedisSourceConfig, context: DriverContext, m
   }
 }
 
-/** The engine's own check, of the very file. */
+/** Runs `redis-check-rdb` on the restored file and compares its counts with the manifest. */
 async function rdbAssertion(config: RedisSourceConfig, context: DriverContext, manifest: Manifest, dir: string): Promise<Assertion> {
   const words = ({ bytes, keys, expires }: { bytes?: unknown; keys?: unknown; expires?: unknown } = {}) =>
     `${bytes} bytes, ${keys} keys, ${expires} of them end`
@@ -71,8 +71,8 @@ async function rdbAssertion(config: RedisSourceConfig, context: DriverContext, m
 }
 
 /**
- * What the capture saw. Digests of a server are compared with those of the same version; where another made them, or the
- * RDB was not loaded then, with those of the very file, loaded once more.
+ * Returns the expected inventory, normally from the manifest. Content digests are comparable only within one engine version. If the version
+ * differs, or the backup did not load the RDB, the missing values come from loading the same file again.
  */
 export async function expectedOf(
   config: RedisSourceConfig,

@@ -3,7 +3,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { type Client, infoOf } from './connect.ts'
 
-/** The module that keeps graphs, by the name it gives itself. */
+/** Name of the FalkorDB module in `MODULE LIST`. */
 export const GRAPH_MODULE = 'graph'
 
 export interface Engine {
@@ -11,17 +11,20 @@ export interface Engine {
   version: string
 }
 
-/** Valkey answers `redis_version:7.2.4` whatever it is, so that old clients accept it; its own version is beside it. */
+/**
+ * Identifies the engine from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old clients, and its real version in
+ * `valkey_version`.
+ */
 export const engineIn = ({ valkey_version: valkey, redis_version: redis = '' }: Record<string, string>): Engine =>
   valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
 
-/** `7.0.15` or `valkey 8.1.1`: digests of one engine and version are comparable. */
+/** Returns a label such as `7.0.15` or `valkey 8.1.1`. Content digests are comparable if the labels are equal. */
 export async function engineOf(client: Client): Promise<string> {
   const { name, version } = engineIn(await infoOf(client, 'server'))
   return name === 'redis' ? version : `${name} ${version}`
 }
 
-/** What a program is, as it says. */
+/** Identifies a program's engine and version from its `--version` output. */
 export async function programEngine(program: string, signal?: AbortSignal): Promise<Engine> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const version = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout)?.[1]
@@ -30,7 +33,11 @@ export async function programEngine(program: string, signal?: AbortSignal): Prom
   return { name: /valkey/i.test(stdout) ? 'valkey' : 'redis', version }
 }
 
-/** Nothing where the program takes the option for a file, as valkey-check-rdb does from version 9 on. */
+/**
+ * Returns `{ 'redis-check-rdb': version }`. Returns an empty object if the program treats `--version` as a file name, as `valkey-check-rdb`
+ * does since version 9.
+ * @throws VERSION_UNFIT if the output contains no version.
+ */
 export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal, accept: [0, 1] })
   return /Checking RDB file/.test(stdout) ? {} : { 'redis-check-rdb': await programVersion(program, signal) }
@@ -39,7 +46,7 @@ export async function checkProgramVersion(program: string, signal?: AbortSignal)
 export const programVersion = async (program: string, signal?: AbortSignal): Promise<string> =>
   (await programEngine(program, signal)).version
 
-/** Below zero where `a` is the older. */
+/** Compares two versions. The result is negative if `a` is older. */
 export function compareVersions(a: string, b: string): number {
   const [left, right] = [a, b].map((text) => text.split('.').map(Number))
   for (let index = 0; index < 3; index += 1) {
@@ -49,10 +56,10 @@ export function compareVersions(a: string, b: string): number {
   return 0
 }
 
-/** `7.0` of `7.0.15`: what has the same reads and writes the same files. */
+/** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
 export const series = (version: string): string => version.split('.').slice(0, 2).join('.')
 
-/** Name to version of the loaded modules, without those that the server has built in. */
+/** Returns the versions of the loaded modules by name, excluding built-in modules. */
 export async function modulesOf(client: Client): Promise<Record<string, string>> {
   const rows = ((await client.call('MODULE', 'LIST')) as unknown[][]).map((row) => {
     const field = (name: string) => String(row[row.indexOf(name) + 1] ?? '')

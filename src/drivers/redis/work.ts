@@ -17,12 +17,12 @@ export function workOf(config: RedisSourceConfig, wiring: { source: string; secr
 
 const root = ({ config }: Work): string => config.scratchDir ?? tmpdir()
 
-/** Where one try of a capture looks at its RDB. */
+/** Returns the directory in which one backup attempt inspects its RDB file. */
 export const lookDir = (work: Work, id: string, attempt: number): string =>
   join(root(work), `holdfast-look-${work.source}-${id}-${attempt}`)
 
-/** The saved file under the name of the point. */
+/** Returns the path at which a recovery point's saved RDB file is kept until the upload. */
 export const savedFile = (work: Work, id: string): string => join(root(work), `holdfast-saved-${work.source}-${id}.rdb`)
 
-/** Where a restore over the live server is made, where its run names no folder. */
+/** Returns the default directory for a restore in place. */
 export const besideDir = (work: Work, id: string): string => join(root(work), `holdfast-restore-${work.source}-${id}`)

@@ -1,4 +1,4 @@
-/** Backups of a store's own manager, `<id>/data` beside `<id>/metadata.json`, as points: what the metadata says is taken over. */
+/** Imports backups from an application's own backup manager, laid out as `<id>/data` and `<id>/metadata.json`, as recovery points. */
 import { readdir, readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
@@ -57,14 +57,14 @@ async function find(
   return found
 }
 
-/** What is wrong with one folder is said of that folder; what is wrong with the worker ends the search. */
+/** Records why a directory was skipped. Rethrows cancellations and worker problems, such as a missing tool, which end the scan. */
 function leftFor(error: unknown, folder: string, { signal }: DriverContext): FoundBackups['left'][number] {
   const ofFolder = isOfFile(error) || (error instanceof HoldfastError && error.code !== 'TOOL_MISSING')
   if (signal.aborted || !ofFolder) throw error
   return { from: folder, why: messageOf(error), broken: !(error instanceof HoldfastError) || error.code !== 'INPUT_INVALID' }
 }
 
-/** Each is a backup itself, or a folder of backups. */
+/** Returns the candidate backup directories. Each path is either a backup or a directory of backups. */
 async function foldersIn(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
   for (const path of requirePaths(paths)) {
@@ -88,7 +88,7 @@ async function describe(config: RocksdbSourceConfig, context: DriverContext, fol
   return {
     origin: originOf(id, wholeDigest(files)),
     from: folder,
-    // Retention takes a pre_restore for what a restore of Holdfast replaced, and lets it go soon.
+    // The kind `pre_restore` is not imported, because retention would treat it as a Holdfast safety backup and prune it early.
     kind: POINT_KINDS.find((kind) => kind === backup_type && kind !== 'pre_restore') ?? 'adopted',
     createdAt,
     completedAt: createdAt,
@@ -100,10 +100,13 @@ async function describe(config: RocksdbSourceConfig, context: DriverContext, fol
   }
 }
 
-/** Two backups of a store that did not change have the same files. */
+/** Identifies an imported backup. The digest alone is not unique, because two backups of an unchanged store have the same files. */
 const originOf = (id: string, whole: string): string => `${id} ${whole}`
 
-/** INPUT_INVALID for what was never meant as a backup. */
+/**
+ * Reads `metadata.json`. Throws INPUT_INVALID if the directory has neither readable metadata nor `data`, and so is not a backup. Throws
+ * SOURCE_UNFIT for other metadata problems.
+ */
 async function metadataOf(folder: string): Promise<Metadata> {
   const path = join(folder, NAME)
   const meant = await exists(join(folder, 'data')).catch(() => false)
@@ -119,7 +122,7 @@ async function metadataOf(folder: string): Promise<Metadata> {
   }
 }
 
-/** Of each file, and of all of them one after the other: read once. */
+/** Hashes each file, and the concatenation of all files, in one pass. */
 async function digestsOf(folder: string, { signal, onProgress }: DriverContext): Promise<{ files: DigestedFile[]; concatenated: string }> {
   const all = new Blake3Hasher()
   const files: DigestedFile[] = []
@@ -135,7 +138,10 @@ async function digestsOf(folder: string, { signal, onProgress }: DriverContext):
   return { files, concatenated: all.digest('hex') }
 }
 
-/** How its program computes a checksum is its own affair: what fits neither of the usual ways may be damaged, or computed in another. */
+/**
+ * Returns warnings for counts and checksums that differ from the metadata. A checksum mismatch is only a warning, because the application
+ * may use an unknown algorithm.
+ */
 function differences({ checksum, size_bytes, file_count }: Metadata, files: readonly DigestedFile[], concatenated: string): string[] {
   const bytes = bytesOfAll(files)
   const counted =
@@ -170,7 +176,7 @@ async function take(
   return { ...captured, warnings: [...warnings, ...captured.warnings], versions: { ...versionsIn(metadata), ldb } }
 }
 
-/** `meridian_version` and its like. */
+/** Collects the `*_version` fields, such as `meridian_version`, except `schema_version`. */
 function versionsIn(metadata: Metadata): Record<string, string> {
   const entries = Object.entries(metadata).flatMap(([key, value]) => {
     const name = /^(.+)_version$/.exec(key)?.[1]

@@ -1,4 +1,4 @@
-/** The files of a checkpoint, each an artifact; of an incremental only those whose content its base does not have. */
+/** Stores each file of a RocksDB checkpoint as an artifact. An incremental backup uploads only the files whose content its base lacks. */
 import { createReadStream } from 'node:fs'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -57,7 +57,7 @@ interface Stored {
 
 const contentOf = (bytes: number, blake3: string): string => `${bytes} ${blake3}`
 
-/** By size and digest, never by name: a store that was made anew counts its files from the beginning. */
+/** Indexes the base's artifacts by size and digest. Names are not reliable, because a recreated store restarts its file numbering. */
 function storedContents(base: Manifest | undefined): Stored {
   const artifacts = (base?.artifacts ?? []).filter(
     ({ plainBytes, contentBlake3 }) => plainBytes !== undefined && contentBlake3 !== undefined,
@@ -68,7 +68,7 @@ function storedContents(base: Manifest | undefined): Stored {
   }
 }
 
-/** What the base stores already, under the name that it has now. */
+/** Returns the base's artifact with the same content, under the file's current name, if there is one. */
 async function known(folder: string, { name, bytes }: FoundFile, stored: Stored, { signal }: DriverContext): Promise<Artifact | undefined> {
   if (stored.byContent.size === 0) return undefined
   const found = stored.byContent.get(contentOf(bytes, await digestOfFile(join(folder, name), signal)))
@@ -102,13 +102,16 @@ const ROLES: readonly [RegExp, string][] = [
 ]
 const roleOf = (name: string): string => ROLES.find(([shape]) => shape.test(name))?.[1] ?? 'file'
 
-/** What all files together are: compared by every proof. */
+/** Returns the file count, total size and combined checksum. Full verification recomputes the checksum. */
 function wholeOf(artifacts: readonly Artifact[]): Inventory {
   const files = artifacts.map(({ part, plainBytes = 0, contentBlake3 = '' }) => ({ name: part, bytes: plainBytes, blake3: contentBlake3 }))
   return { folder: { files: files.length, bytes: bytesOfAll(files), checksum: wholeDigest(files) } }
 }
 
-/** Opening it for that is a first proof that it opens. */
+/**
+ * Records the estimated key count of each column family, which also checks that the checkpoint opens. If `mayBeCorrupt` is true, a failure
+ * to open it is only a warning.
+ */
 async function familiesOf(
   on: Ldb,
   { openCheck }: RocksdbSourceConfig,

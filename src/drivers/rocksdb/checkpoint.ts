@@ -1,4 +1,7 @@
-/** A checkpoint of the store as it is at one moment: by the store's own call, or by ldb beside the program that has it open. */
+/**
+ * Creates a consistent checkpoint of a running RocksDB store, with the application's command or with `ldb`, and makes sure that it includes
+ * the WAL.
+ */
 import { mkdir, readFile, rename, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -18,11 +21,14 @@ export interface Origin {
   config: RocksdbSourceConfig
   /** The name of the source. */
   source: string
-  /** How long a moment is waited for in which the store neither flushes nor compacts. */
+  /** How long to keep retrying until a checkpoint completes without a concurrent flush or compaction. */
   steadyMs: number
 }
 
-/** Under a name of the point, where a later try finds it: a checkpoint gets that name only once it is whole. */
+/**
+ * Creates the checkpoint for a recovery point, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path
+ * only when it is complete.
+ */
 export async function makeCheckpoint(origin: Origin, context: DriverContext, { id, kind, attempt }: CaptureRequest): Promise<Snapshot> {
   context.onProgress({ phase: 'checkpoint' })
   const folder = pointFolder(origin.config, origin.source, id)
@@ -34,7 +40,7 @@ export async function makeCheckpoint(origin: Origin, context: DriverContext, { i
     await rm(making, { recursive: true, force: true })
     await mkdir(folder, { recursive: true, mode: 0o700 })
     const at = await fill(origin, context, making, kind)
-    // A try that was frozen meanwhile may have been first: either is one moment of the store.
+    // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
     await rename(making, whole).catch((error: NodeJS.ErrnoException) => {
       if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
     })
@@ -56,7 +62,7 @@ async function fill(
     await byOwnCall(config.checkpoint.command, config, context, into)
     return { at }
   } catch (error) {
-    // What a restore is about to replace may be broken: then its files are kept as they are, where nobody writes to them.
+    // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
     if (kind !== 'pre_restore' || context.signal.aborted || (await holdersOf(config.path)).length > 0) throw error
     await asItIs(config.path, into)
     return { at, asItIs: true }
@@ -75,7 +81,7 @@ async function byOwnCall(command: readonly string[], config: RocksdbSourceConfig
     await requireUnflushed({ program: config.programs.ldb, db: into, signal }, path, baseline.writes)
 }
 
-/** The state of the source before a checkpoint. The counts are valid as long as `manifest` is the current `manifestState`. */
+/** The state of the source before a checkpoint. The counts are valid as long as `manifest` equals the result of `readManifestState`. */
 interface Baseline {
   manifest: string | undefined
   writes: UnflushedWrites
@@ -96,10 +102,11 @@ async function readBaseline({ path, programs, openCheck }: RocksdbSourceConfig, 
 const COMPARISON_ATTEMPTS = 3
 
 /**
- * ldb reads the manifest, then links what that names, and nothing holds the store back in between: a flush there removes
- * a log whose contents are in a file that ldb has not heard of, and the checkpoint has a hole that opens without an error.
- * The store writes every flush and compaction into its manifest before it removes anything: where that is the same
- * before and after, there was none.
+ * Creates a checkpoint with `ldb`, and retries until the MANIFEST is the same before and after.
+ *
+ * `ldb` reads the MANIFEST and then links the files that it lists, while the store keeps running. A flush in between deletes a WAL file
+ * whose data is now in an SST file that `ldb` does not know about. The checkpoint would then lack data and still open without an error.
+ * RocksDB records every flush and compaction in the MANIFEST before it deletes files, so an unchanged MANIFEST rules this out.
  */
 async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, into: string): Promise<{ compared: boolean }> {
   const { path, programs } = config
@@ -152,16 +159,16 @@ async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, in
   }
 }
 
-/** Which manifest is the current one, and how far it is written; undefined in the moment in which it changes. */
+/** Returns the name and size of the current MANIFEST, or undefined if it was just replaced. */
 async function manifestState(path: string): Promise<string | undefined> {
   const name = (await readFile(join(path, 'CURRENT'), 'utf8').catch(() => '')).trim()
-  // It is replaced in one step, so that an open store always has it.
+  // RocksDB replaces CURRENT atomically, so it always exists in a valid store.
   if (name === '') throw new HoldfastError('SOURCE_UNFIT', `${path} is not a RocksDB database: it has no file CURRENT`, { object: path })
   const size = (await statOf(join(path, name)))?.size
   return size === undefined ? undefined : `${name} ${size}`
 }
 
-/** Not what belongs to whoever opens it. */
+/** The lock file and info logs, which belong to the process that opens the store and are not copied. */
 const OF_THE_OPENER = /^(LOCK|LOG(\.old\..*)?)$/
 
 async function asItIs(path: string, into: string): Promise<void> {

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** Configuration schema of the `rocksdb` driver. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { retention, usualRetention } from '../../config/schema/retention.ts'
@@ -15,6 +15,7 @@ const ask = z.strictObject({
   run: command.describe('command with exit code 0 if all is well; {path} is a copy that it may change'),
 })
 
+/** Schema of a source with `driver: rocksdb`, which backs up a RocksDB directory through checkpoints. */
 export const rocksdbSource = z.strictObject({
   driver: z.literal('rocksdb'),
   ...everySource,

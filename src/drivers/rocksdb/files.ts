@@ -1,11 +1,11 @@
-/** A folder by content: its files, the digest of each, and one for the whole that anybody can compute again. */
+/** File system operations on RocksDB directories (live, checkpoint and scratch): paths, listing, checksums, cloning and lock detection. */
 import { readdir, stat } from 'node:fs/promises'
 import { join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 
 export interface FoundFile {
-  /** Below the folder. */
+  /** Path relative to the directory. */
   name: string
   bytes: number
 }
@@ -13,7 +13,10 @@ export interface DigestedFile extends FoundFile {
   blake3: string
 }
 
-/** By name, as bytes sort. A link or a socket is refused: what it leads to would not be in the backup. */
+/**
+ * Lists all files recursively, sorted by name in byte order. Throws SOURCE_UNFIT for a symbolic link or special file, because its data
+ * would not be in the backup.
+ */
 export async function filesOf(folder: string): Promise<FoundFile[]> {
   const entries = await readdir(folder, { recursive: true, withFileTypes: true }).catch((error: NodeJS.ErrnoException) => {
     throw ['ENOENT', 'ENOTDIR'].includes(error.code ?? '') ? noFolder(folder) : error
@@ -38,7 +41,7 @@ export function noFolder(folder: string): HoldfastError {
 
 const byName = (a: FoundFile, b: FoundFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
 
-/** BLAKE3 of what `b3sum` prints of the files in their order: `b3sum * | b3sum`. */
+/** Returns the BLAKE3 hash of the `b3sum` output for the files, in the given order. It can be reproduced with `b3sum * | b3sum`. */
 export function wholeDigest(files: readonly Pick<DigestedFile, 'name' | 'blake3'>[]): string {
   const hasher = new Blake3Hasher()
   for (const { name, blake3 } of files) hasher.update(Buffer.from(`${blake3}  ${name}\n`))

@@ -1,4 +1,3 @@
-/** Who has a store open: RocksDB holds a lock on the file LOCK for as long as it may write. */
 import { readdir, readFile, readlink, realpath } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -11,7 +10,10 @@ export interface Holder {
   name: string
 }
 
-/** By the kernel's list of locks and by who has the file open; of other containers neither tells. */
+/**
+ * Returns the processes that have the store open. RocksDB holds a lock on the file `LOCK` while it can write. The search uses `/proc/locks`
+ * and open file descriptors, so it misses processes in other containers.
+ */
 export async function holdersOf(path: string): Promise<Holder[]> {
   const lock = join(path, 'LOCK')
   const inode = (await statOf(lock))?.ino
@@ -26,7 +28,7 @@ export async function holdersOf(path: string): Promise<Holder[]> {
   return found
 }
 
-/** Throws SOURCE_LOCKED with who has it open. */
+/** Throws SOURCE_LOCKED, naming the processes, if the store is open. */
 export async function requireClosed(path: string, next: string): Promise<void> {
   const holders = await holdersOf(path)
   if (holders.length === 0) return
@@ -34,7 +36,7 @@ export async function requireClosed(path: string, next: string): Promise<void> {
   throw new HoldfastError('SOURCE_LOCKED', `Cannot use ${path}: ${who} has it open`, { object: path, next, retryable: false })
 }
 
-/** `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF` */
+/** Parses `/proc/locks`, whose lines have the form `1: POSIX  ADVISORY  WRITE 818 fe:00:10495465 0 EOF`. */
 async function lockingPids(inode: number): Promise<Set<number>> {
   const lines = (await readFile('/proc/locks', 'utf8').catch(ifMissing(''))).split('\n').map((line) => line.trim().split(/\s+/))
   return new Set(
@@ -42,7 +44,10 @@ async function lockingPids(inode: number): Promise<Set<number>> {
   )
 }
 
-/** A lock on a file of the same number may be on another disk: what the process has open tells, where that may be read. */
+/**
+ * Checks the open file descriptors of a process, because the same inode number may exist on another device. Falls back to `locking` if they
+ * are unreadable.
+ */
 async function hasLocked(pid: number, place: string, locking: Set<number>): Promise<boolean> {
   const handles = await readProc(readdir(`/proc/${pid}/fd`))
   if (!Array.isArray(handles)) return locking.has(pid)

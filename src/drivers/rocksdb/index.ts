@@ -1,4 +1,4 @@
-/** A RocksDB store by checkpoint: its files by content, restored into a folder, opened and read to the last key. */
+/** The RocksDB driver. It backs up checkpoints with deduplication by file content, and verifies a restored store by reading every key. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { createAdoption } from './adopt.ts'

@@ -1,4 +1,6 @@
-/** ldb, the tool that comes with RocksDB: what is asked of it and how its answers are read. Its exit code alone is not believed. */
+/**
+ * Runs `ldb`, the RocksDB command-line tool, and parses its output. The output is checked too, because the exit code alone is unreliable.
+ */
 import { HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
 import { type RunResult, run } from '../../process/run.ts'
@@ -10,12 +12,12 @@ export interface Ldb {
   signal?: AbortSignal
 }
 
-/** Runs it; exit code 1, which means anything, is the caller's to judge. */
+/** Runs `ldb`. Exit code 1 does not throw, because `ldb` uses it for all kinds of outcomes. The caller must interpret it. */
 export function ldb({ program, db, signal }: Ldb, args: readonly string[]): Promise<RunResult> {
   return run({ program, args: [`--db=${db}`, ...args] }, { accept: [0, 1], ...(signal && { signal }) })
 }
 
-/** `7.8.3`, of the RocksDB that it was built with. */
+/** Returns the RocksDB version that `ldb` was built with, such as `7.8.3`. */
 export async function ldbVersion({ program, signal }: Omit<Ldb, 'db'>): Promise<string> {
   const { stdout, stderr } = await run({ program, args: ['--version'] }, { ...(signal && { signal }) })
   const found = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout + stderr)?.[1]
@@ -30,7 +32,10 @@ export async function columnFamiliesOf(on: Ldb): Promise<string[]> {
   throw notOpened(on, answer)
 }
 
-/** As the engine counts: by files, with what was overwritten or deleted. The same files give the same number. */
+/**
+ * Returns RocksDB's estimate of the key count, which is affected by overwritten and deleted keys. The same files always give the same
+ * estimate.
+ */
 export const estimatedKeys = (on: Ldb, columnFamily: string): Promise<number> => numericProperty(on, columnFamily, 'estimate-num-keys')
 
 /** Reads the property `rocksdb.<name>` in read-only mode. Throws INTEGRITY if `ldb` cannot open the database. */
@@ -42,11 +47,11 @@ export async function numericProperty(on: Ldb, columnFamily: string, name: strin
 }
 
 /**
- * Reads every key, and with it every block and every blob: of all that ldb offers only this sees a flipped bit in its
- * exit code. What it says on stderr is looked at all the same.
+ * Scans all keys, which reads every block and blob. This is the only `ldb` command whose exit code reveals a flipped bit. Standard error is
+ * also checked for reports of corruption.
  */
 export async function readAll(on: Ldb, columnFamily: string): Promise<{ keys: number; problem?: string }> {
-  // In hexadecimal digits, because a key may have lines of its own.
+  // Print keys in hexadecimal, because lines are counted and a key may contain newlines.
   const args = [`--db=${on.db}`, `--column_family=${columnFamily}`, '--key_hex', 'scan', '--no_value']
   const chain = startChain([{ program: on.program, args }], { accept: [0, 1], ...(on.signal && { signal: on.signal }) })
   let keys = 0
@@ -59,7 +64,7 @@ export async function readAll(on: Ldb, columnFamily: string): Promise<{ keys: nu
   return { keys, ...(!sound && { problem: saidBy({ stdout: '', stderr }) }) }
 }
 
-/** The value in hexadecimal digits; undefined where there is no such key. */
+/** Returns the value in hexadecimal, or undefined if the key does not exist. */
 export async function valueUnder(on: Ldb, columnFamily: string, keyHex: string): Promise<string | undefined> {
   const answer = await ldb(on, [`--column_family=${columnFamily}`, '--hex', 'get', `0x${keyHex}`])
   if (answer.exitCode === 0) return answer.stdout.trim().replace(/^0x/i, '').toLowerCase()
@@ -79,7 +84,7 @@ export function notOpened({ db }: Pick<Ldb, 'db'>, answer: Pick<RunResult, 'stdo
   })
 }
 
-/** The last that it said, on one line. */
+/** Returns the last three lines of output as one line, preferring standard error. */
 export function saidBy({ stdout, stderr }: Pick<RunResult, 'stdout' | 'stderr'>): string {
   return (stderr.trim() || stdout.trim() || 'it printed nothing').split('\n').slice(-3).join(' | ').slice(0, 600)
 }

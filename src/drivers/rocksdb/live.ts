@@ -1,4 +1,4 @@
-/** A restore in the place of the store: beside it, compared, then swapped by two renames; the old one is kept beside. */
+/** Restores a RocksDB store in place: stages and verifies a copy next to the store, then swaps the directories and keeps the old one. */
 import { chown, mkdir, readdir, rm, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -24,7 +24,7 @@ export function createLive(config: RocksdbSourceConfig): LiveRestore {
       await refuseSeparateWal(path, manifest)
       await requireStore(path, manifest, confirm)
       await requireSpace(dirname(path), manifest.sizeBytes)
-      // Both are stopped later, right before it is swapped.
+      // A configured service or dependent application is stopped later, just before the swap.
       if (!service && applications.length === 0)
         await requireClosed(path, 'stop that program first, or set service.stop and service.start of the source')
     },
@@ -45,7 +45,7 @@ export function createLive(config: RocksdbSourceConfig): LiveRestore {
   }
 }
 
-/** Which folder this is beyond doubt, whatever is put under its name meanwhile. */
+/** Identifies the store by path and inode, so that another directory at the same path does not match. */
 export async function fingerprintOf(path: string): Promise<string> {
   return `${path}:${(await statOf(path))?.ino ?? 'absent'}`
 }
@@ -83,7 +83,7 @@ async function restoreAside(
   const { path } = config
   await mkdir(dirname(path), { recursive: true })
   for (const folder of await asideFolders(path, manifest)) await rm(folder, { recursive: true, force: true })
-  // A name of this try's own: an earlier one that was frozen and thaws goes on writing to a folder that has gone.
+  // Use a unique name per attempt, so that a stale attempt that resumes cannot write to this directory.
   const folder = `${asidePrefix(path, manifest)}${crypto.randomUUID().slice(0, 8)}`
   try {
     await fillFolder(folder, context, manifest, source)
@@ -122,7 +122,10 @@ async function asideFolders(path: string, manifest: Manifest): Promise<string[]>
   return names.filter((name) => name.startsWith(prefix)).map((name) => join(dirname(path), name))
 }
 
-/** To the user that the store had: only root can give, and whoever else is that user restored it as that user. */
+/**
+ * Changes the owner of the restored files to the owner of the old store. Only root can change owners. For other users, the files belong to
+ * the worker's user.
+ */
 async function giveAsBefore(path: string, folder: string): Promise<void> {
   const before = await statOf(path)
   if (!before || process.getuid?.() !== 0) return

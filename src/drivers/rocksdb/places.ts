@@ -1,4 +1,3 @@
-/** Where the driver puts what it makes: names derived from the point, so that a later try finds what an earlier one left. */
 import { link, lstat, mkdir, readdir, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import type { Stats } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -7,7 +6,7 @@ import { copyLargeFile } from '../../process/local-files.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 
-/** Folder of everything that is made for one point on the source. */
+/** Returns the directory for the checkpoint of one recovery point. All attempts use the same path, so a retry finds earlier work. */
 export function pointFolder(
   { path, checkpointDir }: Pick<RocksdbSourceConfig, 'path' | 'checkpointDir'>,
   source: string,
@@ -16,7 +15,7 @@ export function pointFolder(
   return join(checkpointDir ?? `${path}.checkpoints`, `${source}-${id}`)
 }
 
-/** Removes it; and the folder around it, where nobody made that but the driver and nothing else is in it. */
+/** Removes the checkpoint directory. Also removes its parent if that is the default location and is empty. */
 export async function removePointFolder(
   config: Pick<RocksdbSourceConfig, 'path' | 'checkpointDir'>,
   source: string,
@@ -29,17 +28,17 @@ export async function removePointFolder(
 
 const MARK = '.holdfast-scratch'
 
-/** The copy inside a scratch folder. */
+/** Returns the path of the restored store inside a scratch directory. */
 export const copyIn = (dir: string): string => join(dir, 'data')
 
-/** Makes `dir` empty, private and marked as ours; a folder with contents of somebody else is refused. */
+/** Creates an empty, private scratch directory with a marker file. Throws SOURCE_UNFIT if `dir` has files but no marker. */
 export async function makeScratch(dir: string): Promise<void> {
   await removeScratch(dir)
   await mkdir(dir, { recursive: true, mode: 0o700 })
   await writeFile(join(dir, MARK), 'Holdfast restored this copy, and deletes the folder with everything in it.\n')
 }
 
-/** Removes it; one that is not there is no error. */
+/** Removes a scratch directory if it exists. Throws SOURCE_UNFIT if it has files but no marker. */
 export async function removeScratch(dir: string): Promise<void> {
   const found = await lstat(dir).catch(ifMissing(undefined))
   if (!found) return
@@ -56,7 +55,7 @@ export async function exists(path: string): Promise<boolean> {
   return (await statOf(path)) !== undefined
 }
 
-/** Undefined where there is nothing. */
+/** Returns undefined if the path does not exist. */
 export async function statOf(path: string): Promise<Stats | undefined> {
   return stat(path).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined
@@ -64,10 +63,10 @@ export async function statOf(path: string): Promise<Stats | undefined> {
   })
 }
 
-/** What RocksDB writes once and never again. */
+/** Files that RocksDB never modifies after it has written them. */
 const WRITTEN_ONCE = /\.(sst|blob)$/
 
-/** The files under other names, for somebody who may write: shared where RocksDB would not, copied where it might. */
+/** Creates a copy of a store that is safe to write to. Immutable files are hard-linked if possible, and all others are copied. */
 export async function shareFiles(names: readonly string[], from: string, to: string): Promise<void> {
   for (const name of names) {
     await mkdir(dirname(join(to, name)), { recursive: true, mode: 0o700 })

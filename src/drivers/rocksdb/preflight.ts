@@ -1,4 +1,4 @@
-/** Whether a backup of this store can succeed, before it is begun. Changes nothing. */
+/** Checks before a RocksDB backup: tool and store versions, column families and the checkpoint directory. Does not modify the store. */
 import { mkdtemp, rmdir, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -52,7 +52,7 @@ function versionFindings({ checkpoint, openCheck }: RocksdbSourceConfig, store: 
   ]
 }
 
-/** A file that the store removes at this very moment makes no difference. */
+/** Returns the size of the store in bytes. Retries once, because the store may delete a file during the listing. */
 async function bytesNow(path: string): Promise<number> {
   return bytesOfAll(await filesOf(path).catch(() => filesOf(path)))
 }
@@ -67,7 +67,7 @@ async function opens(on: Ldb, { columnFamilies }: RocksdbSourceConfig): Promise<
   } catch (error) {
     if (on.signal?.aborted) throw error
     const said = error instanceof HoldfastError ? error.details['said'] : undefined
-    // Not required: a store that nobody can open any more is copied as it is before a restore replaces it.
+    // The check is optional here, because the safety backup of a corrupt store copies its files without opening it.
     return { name, ok: false, required: false, detail: `ldb cannot read them: ${said ?? messageOf(error)}`, next: OWN_PROGRAM }
   }
 }

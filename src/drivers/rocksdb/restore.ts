@@ -1,4 +1,4 @@
-/** A copy of a recovery point in a folder: a private scratch one, or one that the operator named. */
+/** Restores a RocksDB recovery point to a private scratch directory or to the directory given by `--into`. */
 import { mkdir, readdir, rm, statfs, writeFile, readFile } from 'node:fs/promises'
 import { basename, dirname, join, normalize } from 'node:path'
 import { Readable } from 'node:stream'
@@ -42,10 +42,10 @@ export async function restore(
   }
 }
 
-/** Files that are read at once: most are small, and waiting for the repository is most of the time. */
+/** Files are downloaded concurrently, because most are small and repository latency dominates. */
 const AT_ONCE = { width: 4, weight: () => 1, most: Infinity }
 
-/** Every file of the point in a new folder of mode 700. */
+/** Creates `folder` with mode 0700 and downloads all files of the recovery point into it. */
 export async function fillFolder(folder: string, context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<void> {
   await mkdir(folder, { mode: 0o700 })
   await requireSpace(folder, manifest.sizeBytes)
@@ -62,14 +62,14 @@ export async function fillFolder(folder: string, context: DriverContext, manifes
   for await (const size of fetched) bytes += size
 }
 
-/** A name that leads out of the folder is none of ours. */
+/** Normalizes a part name. Throws INTEGRITY if it would escape the destination directory. */
 function inside(part: string): string {
   const name = normalize(part)
   if (!name.startsWith('/') && !name.startsWith('..')) return name
   throw new HoldfastError('INTEGRITY', `the part ${part} is outside the folder`, { object: part })
 }
 
-/** Where the folder is, or will be. */
+/** Throws SPACE_SHORT unless `need` bytes are free. If `folder` does not exist yet, checks its nearest existing ancestor. */
 export async function requireSpace(folder: string, need: number): Promise<void> {
   if (!(await exists(folder))) return requireSpace(dirname(folder), need)
   const { bavail, bsize } = await statfs(folder)
@@ -90,7 +90,7 @@ async function requireFree(into: string): Promise<void> {
   })
 }
 
-/** Says in the scratch folder what is filled beside the place that it is for: so whoever removes one removes the other. */
+/** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */
 const NOTE = 'filling'
 
 async function besides(dir: string, into: string): Promise<string> {
@@ -101,7 +101,7 @@ async function besides(dir: string, into: string): Promise<string> {
   return filling
 }
 
-/** What reached its place stays. */
+/** Removes the scratch and staging directories. A store that was already renamed to its `--into` destination is kept. */
 export async function destroy(dir: string): Promise<void> {
   const note = join(dir, NOTE)
   if (await exists(note)) await rm(await readFile(note, 'utf8'), { recursive: true, force: true })

@@ -1,16 +1,18 @@
-/** The version of the program that owns the store, which only that program can tell. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { Preflight } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 
-/** It says a line and ends; one that does neither holds no backup up. */
+/** Prevents a hanging version command from blocking the backup. */
 const ANSWER_MS = 30_000
 const LONGEST = 200
 
 type Asked = Pick<Preflight, 'versions' | 'findings'>
 
-/** Nothing where it is not configured. That it cannot be had is a warning of the backup, and refuses none. */
+/**
+ * Runs `storeVersion.command`, if configured, to get the version of the application that owns the store. A failure causes a warning and
+ * does not stop the backup.
+ */
 export async function storeVersion({ storeVersion: asked, path }: RocksdbSourceConfig, signal: AbortSignal): Promise<Asked> {
   if (!asked) return { versions: {}, findings: [] }
   const [program = '', ...args] = asked.command.map((word) => word.replaceAll('{path}', path))
@@ -33,7 +35,7 @@ export async function storeVersion({ storeVersion: asked, path }: RocksdbSourceC
   }
 }
 
-/** `0.1.0` of `meridian 0.1.0 (4f1d2c)`; the whole line where nothing in it looks like a version. */
+/** Extracts `0.1.0` from a first line like `meridian 0.1.0 (4f1d2c)`. Returns the whole line if it has no version number. */
 function versionIn(said: string): string | undefined {
   const line = said
     .split('\n')

@@ -1,7 +1,3 @@
-/**
- * Two renames put a copy in the place of a store. Between them there is none: what is under way stands in a file beside
- * it, so that a second try goes on where a killed one stopped, and an undo puts the old one back and starts its program.
- */
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -19,19 +15,23 @@ type Place = Pick<RocksdbSourceConfig, 'path' | 'service'>
 
 export interface Swap {
   confirm: string
-  /** `<folder>/<inode>` of what was made beside it: nothing else is swapped in. */
+  /** The staging directory as `<name>/<inode>`. The swap refuses any other directory. */
   made: string
-  /** Throws unless the live store is the one that was confirmed. */
+  /** Throws unless the live store matches the confirmed fingerprint. */
   confirmed(): Promise<void>
   signal?: AbortSignal
 }
 
-/** What is under way. */
+/** Records that a swap is in progress. */
 interface Under {
-  /** Where the old one goes; the same at each try. */
+  /** The path to which the old store is moved. All attempts use the same path. */
   kept: string
 }
 
+/**
+ * Replaces the store with the staged copy by two renames. The store's path is missing in between, so a journal file next to it lets a retry
+ * continue, or a rollback bring back the old store and restart its service.
+ */
 export async function swap(place: Place, wanted: Swap): Promise<Swapped> {
   const { path } = place
   const { confirm, made, signal } = wanted
@@ -66,7 +66,10 @@ export async function swap(place: Place, wanted: Swap): Promise<Swapped> {
   return finish(place, confirm)
 }
 
-/** A try that was killed between the renames has left no store: what stands there now, somebody made meanwhile. */
+/**
+ * Called if a journal and a store both exist. If the old store was already moved away, another program has recreated the path, and this
+ * throws STORE_CONFLICT. Otherwise it checks the confirmation again.
+ */
 async function requireSame(path: string, { kept }: Under, { confirmed }: Swap): Promise<void> {
   if (!(await exists(kept))) return confirmed()
   throw new HoldfastError(
@@ -79,14 +82,17 @@ async function requireSame(path: string, { kept }: Under, { confirmed }: Swap): 
   )
 }
 
-/** Somebody may have opened it since it was looked at: what that program writes would go to the old one unseen. */
+/**
+ * Moves the old store to `kept`. If a process has opened it since the last check, moves it back and throws, because that process would
+ * silently write to the old store.
+ */
 async function setAside(path: string, kept: string): Promise<void> {
   await renameDurably(path, kept)
   if ((await holdersOf(kept)).length > 0) await renameDurably(kept, path)
   await requireClosed(path, CLOSE)
 }
 
-/** A program that was told to stop may take a moment to let go. */
+/** Waits for the lock to be released, which can take a moment after the stop command returns. */
 async function awaitClosed(path: string, signal: AbortSignal | undefined): Promise<void> {
   const closed = async () => (await holdersOf(path)).length === 0
   await until(closed, { timeoutMs: LETTING_GO_MS, what: `${path} to be closed`, ...(signal && { signal }) }).catch(
@@ -115,7 +121,7 @@ async function finish(place: Place, confirm: string): Promise<Swapped> {
   }
 }
 
-/** The folder that was confirmed, by its number: that stays the same under every name. */
+/** Finds the old store by the inode in the confirmed fingerprint, which a rename does not change. */
 async function keptOf(path: string, confirm: string): Promise<string | undefined> {
   const wanted = confirm.slice(path.length + 1)
   const names = (await readdir(dirname(path))).filter((name) => name.startsWith(`${basename(path)}_pre_restore_`))
@@ -130,7 +136,7 @@ async function startProblem(start: readonly string[]): Promise<string | undefine
   )
 }
 
-/** Undoes what a swap began and did not end. Harmless where none did. */
+/** Rolls back an unfinished swap and restarts the service. Does nothing if no swap is in progress. */
 export async function putBack(place: Place): Promise<void> {
   const { path } = place
   const under = await begun(path)

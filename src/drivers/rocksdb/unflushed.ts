@@ -1,11 +1,12 @@
-/**
- * Compares a checkpoint with its source. As long as the MANIFEST does not change, both have the same SST files, and can only
- * differ in the writes that RocksDB replays from the WAL. Counting those is cheap, and works while a writer is running.
- */
 import { HoldfastError } from '../../core/errors.ts'
 import { columnFamiliesOf, type Ldb, numericProperty } from './ldb.ts'
 
-/** Number of writes (puts, deletes and merges) that exist only in the WAL, by column family. */
+/**
+ * Number of writes (puts, deletes and merges) that exist only in the WAL, by column family.
+ *
+ * While the MANIFEST is unchanged, a checkpoint and its source have the same SST files and can differ only in these writes. Counting them
+ * is cheap, and works while a writer is running.
+ */
 export type UnflushedWrites = ReadonlyMap<string, number>
 
 /** Opens the database read-only, which replays its WAL into memtables. Throws INTEGRITY if `ldb` cannot open it. */

@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on a copy that a restore filled: its files, that it opens, that all of it can be read. */
+/** Verifies a restored RocksDB store: its files match the manifest, it opens, and all keys can be read. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -29,7 +29,7 @@ export async function verify(
   return found
 }
 
-/** Without the user's questions: what has to be true of a copy before it takes the place of anything. */
+/** Runs the built-in checks, without the user-defined ones. A staged store must pass these before it replaces the live store. */
 export async function folderAssertions(
   config: RocksdbSourceConfig,
   context: DriverContext,
@@ -41,7 +41,7 @@ export async function folderAssertions(
   return [...(await filesEqual(manifest, folder, depth, context)), ...(await opens(config, context, manifest, folder))]
 }
 
-/** Names and sizes; at depth `full` the content of each, and of the whole. */
+/** Compares file names and sizes. At depth `full`, also compares each file's hash and the combined checksum. */
 async function filesEqual(manifest: Manifest, folder: string, depth: Depth['depth'], context: DriverContext): Promise<Assertion[]> {
   const there = await filesOf(folder)
   const digests = new Map<string, string>()
@@ -59,7 +59,7 @@ async function filesEqual(manifest: Manifest, folder: string, depth: Depth['dept
   const actual = wholeDigest(there.map(({ name }) => ({ name, blake3: digests.get(name) ?? '' })))
   return [files, { name: 'checksum', ok: checksum === actual, expected: checksum, actual }]
 }
-/** Files that a proof names. */
+/** A check result lists at most this many files. */
 const MOST = 20
 
 function differences({ artifacts }: Manifest, there: readonly FoundFile[], digests: ReadonlyMap<string, string>): string[] {
@@ -117,7 +117,7 @@ async function familyReads(on: Ldb, family: string, manifest: Manifest, context:
   }
 }
 
-/** Damage that is found is a result. */
+/** Returns the message of an INTEGRITY error, to report it as a failed check. Rethrows other errors. */
 function damage(error: unknown, { signal }: DriverContext): string {
   if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'INTEGRITY') throw error
   return error.message
@@ -137,11 +137,11 @@ async function asked(config: RocksdbSourceConfig, context: DriverContext, folder
   }
 }
 
-/** `0x…` as ldb writes it, else the text's own bytes. */
+/** Converts a key or value to hexadecimal. Text of the form `0x…` is already hexadecimal, and other text is encoded as UTF-8. */
 const hexOf = (text: string): string => (/^0x([0-9a-f]{2})*$/i.test(text) ? text.slice(2).toLowerCase() : Buffer.from(text).toString('hex'))
 const shown = (hex: string, like: string): string => (like.startsWith('0x') ? `0x${hex}` : Buffer.from(hex, 'hex').toString()).slice(0, 300)
 
-/** On a copy of the copy, which it may write to. */
+/** Runs a check command on a temporary clone of the store, which the command may modify. */
 async function programSays(name: string, command: readonly string[], folder: string, { signal }: DriverContext): Promise<Assertion> {
   const own = `${folder}-asked`
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', own))

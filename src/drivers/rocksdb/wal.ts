@@ -75,8 +75,8 @@ export async function copyWal(path: string, checkpoint: string): Promise<void> {
 }
 
 /**
- * Gives `checkpoint` the current OPTIONS file of the database at `path`, with `wal_dir` and `db_log_dir` cleared.
- * Otherwise a program that opens the copy would replay, and then delete, the WAL of the live database.
+ * Copies the current OPTIONS file of the database at `path` into `checkpoint`, with `wal_dir` and `db_log_dir` cleared. Otherwise a program
+ * that opens the copy would replay, and then delete, the WAL of the live database.
  */
 export async function copyOptions(path: string, checkpoint: string): Promise<void> {
   const options = await readOptions(path)

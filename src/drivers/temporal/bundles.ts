@@ -1,4 +1,8 @@
-/** Histories in bundles of bounded size, each with an index: one after the other, each preceded by its length, as protobuf's delimited format has it. */
+/**
+ * Writes and reads bundles of workflow histories, and defines the other parts of a Temporal recovery point.
+ *
+ * A bundle is a size-limited sequence of length-delimited protobuf messages. Each bundle has an NDJSON index with one line per history.
+ */
 import { Readable } from 'node:stream'
 import { Writer } from 'protobufjs'
 import { digestOf } from '../../catalog/canonical.ts'
@@ -18,7 +22,7 @@ export interface StoredBundles {
   bundles: Record<string, BundleRecord>
 }
 
-/** `from` is the number of the first. Reads the histories to their end, and no further ahead than one bundle. */
+/** Stores all histories in bundles numbered from `from`. Reads at most one bundle ahead. */
 export async function storeBundles(
   sink: ArtifactSink,
   group: Group,

@@ -1,4 +1,6 @@
-/** An export of a namespace: how it is set up, its schedules, and the histories of its runs, of an incremental only of those that ended since. */
+/**
+ * Exports the settings, schedules and workflow histories of a namespace. An incremental backup reuses the base's bundles of closed runs.
+ */
 import { Readable } from 'node:stream'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
 import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
@@ -18,7 +20,7 @@ import { namespaceFacts, readAttributes, readNamespace } from './namespace.ts'
 import { type Extent, type Group, indexPart, PARTS, totalOf } from './records.ts'
 import { definitionOf, isPaused, readSchedules } from './schedules.ts'
 
-/** Small enough to be read at once, large enough that a million runs are hundreds of objects. */
+/** Keeps a bundle quick to read, while a million runs need only hundreds of objects. */
 export const BUNDLE: BundleLimits = { histories: 2000, bytes: 32 * 1024 * 1024 }
 
 interface Work {
@@ -27,7 +29,7 @@ interface Work {
   context: DriverContext
   sink: ArtifactSink
   limits: BundleLimits
-  /** How many runs went between the list and their history. */
+  /** Number of runs that were deleted after being listed and before their history was fetched. */
   gone: number
   fetched: number
 }
@@ -112,8 +114,8 @@ const anyOf = (statuses: readonly string[]): string => `(${statuses.map((status)
 const noneOf = (statuses: readonly string[]): string => statuses.map((status) => `ExecutionStatus != "${status}"`).join(' AND ')
 
 /**
- * First what is open, then what has ended: a run that ends in between is in both, and none is in neither. Comparisons of
- * CloseTime never stand alone: SQLite finds runs in them that have none.
+ * Exports open runs before closed runs, so that a run that closes in between is exported twice instead of missed. `CloseTime` filters
+ * always come with a status filter, because on SQLite they also match runs without a close time.
  */
 async function captureRuns(work: Work, base: Manifest | undefined): Promise<Runs> {
   const { histories } = work.config
@@ -143,7 +145,7 @@ async function captureRuns(work: Work, base: Manifest | undefined): Promise<Runs
   }
 }
 
-/** Bundles that the base stores already, of runs that will never change again. */
+/** Returns the base's bundles of closed runs. They never change, so the new backup reuses them. */
 function takenOver(base: Manifest, bundles: Extent['bundles']): StoredBundles {
   const settled = Object.entries(bundles).filter(([, { group }]) => group === 'closed')
   return {
@@ -153,8 +155,8 @@ function takenOver(base: Manifest, bundles: Extent['bundles']): StoredBundles {
 }
 
 /**
- * Everything that ended before it is in the list by now. Reckoned from the newest end that the list shows, which is by the
- * clock of the server: clocks of workers may differ from it.
+ * Returns the time before which all closed runs are assumed to be listed. It is derived from the newest close time in the list, because the
+ * worker's clock may differ from the server's.
  */
 async function settledUntil(work: Work, since: string | undefined): Promise<string | undefined> {
   const { executions } = await listPage(work.session, anyOf(ENDED), new Uint8Array())
@@ -178,7 +180,7 @@ async function* listed(session: Session, query: string): AsyncGenerator<Executio
   } while (nextPageToken.length > 0)
 }
 
-/** Together they may be as large as one that is as large as can be. */
+/** Limit on the total size of the histories fetched concurrently. It leaves room for one history of the maximum size. */
 const IN_FLIGHT = 64 * 1024 * 1024
 
 async function* historiesOf(work: Work, group: Group, query: string): AsyncGenerator<FetchedHistory> {

@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with. */
+/** The configuration schema of a Temporal namespace source. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
@@ -23,6 +23,7 @@ const runs = z.strictObject({
 })
 const schedule = z.strictObject({ name: assertionName, schedule: z.string().describe('id of a schedule that must exist') })
 
+/** Schema of a source with `driver: temporal`. */
 export const temporalSource = z.strictObject({
   driver: z.literal('temporal'),
   ...everySource,
@@ -52,4 +53,5 @@ export const temporalSource = z.strictObject({
   verify: verifyWith(z.union([replay, runs, schedule])),
 })
 export type TemporalSourceConfig = z.infer<typeof temporalSource>
+/** The settings needed to connect to a namespace. */
 export type ClusterConfig = Pick<TemporalSourceConfig, 'address' | 'tls' | 'apiKey' | 'namespace'>

@@ -15,6 +15,7 @@ export interface Fill {
   filling: Filling
 }
 
+/** Creates the missing namespace, search attributes and schedules, and returns follow-up notes for the operator. */
 export async function fill(on: Fill): Promise<Swapped> {
   const { session, settings, filling } = on
   const { signal } = filling.context
@@ -25,7 +26,7 @@ export async function fill(on: Fill): Promise<Swapped> {
   return { database: session.namespace, notes: notesOf(on, left) }
 }
 
-/** Ids of those that were there and were left as they are. */
+/** Creates or replaces the schedules. Returns the IDs of existing schedules that were left unchanged. */
 async function fillSchedules({ session, manifest, settings, wanted, filling: { choice, context, dir } }: Fill): Promise<string[]> {
   const point = `${manifest.source}/${manifest.id}`
   const how = { point, running: wanted.running, dir }

@@ -1,4 +1,4 @@
-/** The history of one run, byte for byte as the server holds it, and whether it is whole. */
+/** Fetches the history of a workflow run as raw protobuf bytes and checks that it is complete. */
 import { Reader } from 'protobufjs'
 import { HoldfastError } from '../../core/errors.ts'
 import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
@@ -6,16 +6,16 @@ import { EventType, type ExecutionInfo, GetWorkflowExecutionHistoryRequest, Hist
 
 export interface FetchedHistory {
   info: ExecutionInfo
-  /** One `temporal.api.history.v1.History`. */
+  /** An encoded `temporal.api.history.v1.History`. */
   bytes: Buffer
   events: number
-  /** From its last event, since a run may end between the list and here: `Running`, `Completed`, … */
+  /** `Running`, `Completed` and so on. Derived from the last event, because a run can close after it was listed. */
   status: string
 }
 
 const PAGE = 1000
 
-/** Undefined where the run is gone: the namespace's retention has removed it meanwhile. */
+/** Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if the server returns an incomplete history. */
 export async function fetchHistory(session: Session, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
   const pages: Buffer[] = []
   let nextPageToken: Uint8Array = new Uint8Array()
@@ -32,7 +32,7 @@ export async function fetchHistory(session: Session, info: ExecutionInfo): Promi
     if (refusalOf(error) === GRPC.notFound) return undefined
     throw error
   }
-  // Messages one after the other are one message, by the rules of the format.
+  // Concatenated protobuf messages decode as one merged message.
   const bytes = Buffer.concat(pages)
   const { events, problem } = examine(bytes)
   const object = `${info.execution?.workflowId}/${info.execution?.runId}`
@@ -44,7 +44,7 @@ export async function fetchHistory(session: Session, info: ExecutionInfo): Promi
   return { info, bytes, events: events.length, status: statusOf(events.at(-1)) }
 }
 
-/** Fields of GetWorkflowExecutionHistoryResponse. */
+/** Extracts fields 1 (history) and 3 (next page token) of a `GetWorkflowExecutionHistoryResponse` without decoding the events. */
 function pageOf(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
   const reader = Reader.create(answer)
   const histories: Buffer[] = []
@@ -58,7 +58,7 @@ function pageOf(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Arra
   return { histories, nextPageToken }
 }
 
-/** Whether it decodes, begins with its start and lacks no event. */
+/** Decodes a history. Sets `problem` unless it begins with the start event and has consecutive event IDs. */
 export function examine(bytes: Uint8Array): { events: HistoryEvent[]; problem?: string } {
   try {
     const { events } = History.decode(bytes)
@@ -75,7 +75,7 @@ function problemOf(events: HistoryEvent[]): { problem?: string } {
   return events[0]?.eventType === EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED ? {} : { problem: 'it does not begin with its start' }
 }
 
-/** How runs end, in the words of Temporal's queries, by the event that ends them. */
+/** Maps each closing event type to its status name in Temporal's visibility queries. */
 const ENDINGS = new Map<unknown, string>([
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED, 'Completed'],
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED, 'Failed'],

@@ -1,4 +1,4 @@
-/** A Temporal namespace: how it is set up, its schedules, the histories of its runs. What cannot be made again is kept to be read and replayed. */
+/** The driver for a Temporal namespace. It recreates settings and schedules, and restores workflow histories as files to read or replay. */
 import { HoldfastError } from '../../core/errors.ts'
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'

@@ -1,4 +1,4 @@
-/** A restore into the live namespace: what can be made again, and everything that refuses it. */
+/** Restores the settings, search attributes and schedules of a live namespace in place, after checking for conflicts. */
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -40,7 +40,7 @@ export function createLive(config: TemporalSourceConfig, place: Place, wiring: W
           object: `${manifest.source}/${manifest.id}`,
         })
       } finally {
-        // The live one is filled from the repository again: what was compared is not needed any more.
+        // The commit reads from the repository again, so the verified scratch instance is no longer needed.
         await destroyScratch(dir)
       }
     },
@@ -52,7 +52,7 @@ export function createLive(config: TemporalSourceConfig, place: Place, wiring: W
   }
 }
 
-/** `<cluster id>/<namespace id>`: the address is only a way there. `-` where there is no such namespace yet. */
+/** Returns `<cluster id>/<namespace id>`, which does not depend on the address. The namespace ID is `-` if the namespace is missing. */
 export async function fingerprintOf(session: Session): Promise<string> {
   const { clusterId } = await session.ask(({ workflowService }) => workflowService.getClusterInfo({}))
   return `${clusterId}/${(await findNamespace(session))?.namespaceInfo.id ?? '-'}`
@@ -73,12 +73,15 @@ interface Bringing {
   filling: Filling
 }
 
-/** Safe to repeat: what an earlier try made is known by its note, or by the id of its request. */
+/**
+ * Applies the recovery point to the live namespace. Idempotent: schedules from an earlier attempt are recognized by their note or request
+ * ID.
+ */
 async function bringIn({ session, wiring, manifest, confirm, filling }: Bringing): Promise<Swapped> {
   const { choice, source } = filling
   const wanted = wantedOf(manifest, choice)
   await refuseOwn(session, wiring)
-  // What was confirmed as absent may be there by an earlier try: then nothing is in it that is not of this point.
+  // The user confirmed a missing namespace, which an earlier attempt may have created since. It must then have no conflicting schedules.
   const made = confirm.endsWith('/-') && (await fingerprintOf(session)).startsWith(confirm.slice(0, -1))
   if (!made) await requireNamespace(session, manifest, confirm)
   const settings = await readSettings(manifest, source, wanted)

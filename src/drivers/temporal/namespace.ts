@@ -1,11 +1,11 @@
-/** A namespace: what of it can be made again elsewhere, and its search attributes. */
+/** Reads, creates and updates the settings and search attributes of a namespace. */
 import { canonicalBytes } from '../../catalog/canonical.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
 import { durationOf, IndexedValueType } from '../../temporal/messages.ts'
 
-/** As the server describes it, in protobufjs's JSON: 64-bit numbers as text, bytes in base64. */
+/** The server's description of a namespace in protobufjs JSON: 64-bit integers are strings, and bytes are base64. */
 export interface NamespaceRecord {
   namespaceInfo: { name: string; id: string; description?: string; ownerEmail?: string; data?: Record<string, string> }
   config: {
@@ -17,10 +17,10 @@ export interface NamespaceRecord {
   }
 }
 
-/** Name to type, like `INDEXED_VALUE_TYPE_KEYWORD`. */
+/** Maps search attribute names to types such as `INDEXED_VALUE_TYPE_KEYWORD`. */
 export type AttributeTypes = Record<string, string>
 
-/** Undefined where there is none of that name. */
+/** Returns undefined if the namespace does not exist. */
 export async function findNamespace(session: Session): Promise<NamespaceRecord | undefined> {
   try {
     const answer = await session.ask(({ workflowService }) => workflowService.describeNamespace({ namespace: session.namespace }))
@@ -40,16 +40,16 @@ export async function readNamespace(session: Session): Promise<NamespaceRecord> 
   })
 }
 
-/** What a message is in JSON, without its class. */
+/** Converts a protobuf message to a plain JSON object. */
 export const jsonOf = <T>(message: { toJSON(): Record<string, unknown> }): T => message.toJSON() as T
 
-/** What is made again, as facts that a proof compares. */
+/** Returns the restorable settings of a namespace in the form that a verification compares. */
 export function namespaceFacts({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) {
   const retention = `${config.workflowExecutionRetentionTtl?.seconds ?? 0} s`
   return { description, 'owner email': ownerEmail, data: canonicalBytes(data).toString('utf8'), retention }
 }
 
-/** Where histories go when their retention ends; undefined where they go nowhere. */
+/** Describes the archival destinations of a namespace. Returns undefined if archival is disabled. */
 export function archivalOf({ config }: NamespaceRecord): string | undefined {
   const on = (state: string | undefined) => state === 'ARCHIVAL_STATE_ENABLED'
   const uris = [
@@ -73,13 +73,16 @@ const settingsOf = ({ namespaceInfo: { description = '', ownerEmail = '', data =
   retention: durationOf(config.workflowExecutionRetentionTtl?.seconds),
 })
 
-/** Without archival: a copy writes into nobody's archive. One of that name is an error. */
+/**
+ * Creates the namespace and waits until it is usable. Archival stays off, so that the copy does not write to the original's archive. Throws
+ * if the namespace exists.
+ */
 export async function registerNamespace(session: Session, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
   const { retention, ...info } = settingsOf(record)
   await session.ask(({ workflowService }) =>
     workflowService.registerNamespace({ namespace: session.namespace, ...info, workflowExecutionRetentionPeriod: retention }),
   )
-  // The parts of the server learn of it one after the other.
+  // The server's services learn about a new namespace at different times.
   const known = async () => {
     if (!(await findNamespace(session))) return false
     return readAttributes(session).then(
@@ -93,7 +96,7 @@ export async function registerNamespace(session: Session, record: NamespaceRecor
   await until(known, { timeoutMs: 60_000, what: `the namespace ${session.namespace}`, signal })
 }
 
-/** Gives an existing one the captured description, owner, data and retention. */
+/** Sets the description, owner, data and retention of an existing namespace to the backed-up values. */
 export async function updateNamespace(session: Session, record: NamespaceRecord): Promise<void> {
   const { retention, ...updateInfo } = settingsOf(record)
   await session.ask(({ workflowService }) =>
@@ -105,11 +108,11 @@ export async function updateNamespace(session: Session, record: NamespaceRecord)
   )
 }
 
-/** Those that are there with another type: nothing changes them. */
+/** Returns the names of the search attributes that already exist with a different type. A restore never changes a type. */
 export const clashing = (wanted: AttributeTypes, there: AttributeTypes): string[] =>
   Object.entries(wanted).flatMap(([name, type]) => (there[name] === undefined || there[name] === type ? [] : [name]))
 
-/** Adds those that are missing, and waits until all are there. Throws SOURCE_UNFIT where one has another type. */
+/** Adds missing search attributes and waits until they are listed. Throws SOURCE_UNFIT if one exists with a different type. */
 export async function addAttributes(session: Session, wanted: AttributeTypes, signal?: AbortSignal): Promise<void> {
   const missing = async () => {
     const there = await readAttributes(session)

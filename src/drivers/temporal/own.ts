@@ -6,8 +6,8 @@ import { type Place, type Session, withTemporal } from '../../temporal/namespace
 import { findNamespace } from './namespace.ts'
 
 /**
- * By the id of the namespace, which is the same under every address and in every cluster that it is replicated to. A run
- * that restored over its own namespace would change what it stands on, half way.
+ * Throws SOURCE_UNFIT if the target is the namespace that runs Holdfast, because the restore would modify its own namespace midway.
+ * Compares namespace IDs, which are the same at every address and in every replicated cluster.
  */
 export async function refuseOwn(session: Session, { orchestrator }: Pick<DriverWiring, 'orchestrator'>): Promise<void> {
   const { address, namespace } = orchestrator

@@ -1,4 +1,4 @@
-/** Whether an export can succeed, before it is begun. Changes nothing. */
+/** Checks, without changing anything, that a namespace can be backed up. */
 import { messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, Preflight } from '../driver.ts'
@@ -8,7 +8,7 @@ import { readAttributes, readNamespace } from './namespace.ts'
 
 type Finding = Preflight['findings'][number]
 
-/** What a history takes on average, compressed by nobody; runs are not measured before they are read. */
+/** Assumed average size of an uncompressed history. Runs are not measured before the backup. */
 const HISTORY_BYTES = 5000
 
 export async function preflight(config: TemporalSourceConfig, place: Place, context: DriverContext): Promise<Preflight> {
@@ -30,7 +30,7 @@ export async function preflight(config: TemporalSourceConfig, place: Place, cont
   })
 }
 
-/** An export needs no server of its own; its proof does. */
+/** Checks for the Temporal CLI. A backup does not need it, but a verification starts its dev server. */
 async function programFinding({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<Finding> {
   const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
   const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })

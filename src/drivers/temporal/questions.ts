@@ -16,6 +16,7 @@ interface Asking {
 
 export const isReplay = (assertion: UserAssertion): boolean => 'replay' in assertion
 
+/** Runs a check from the source's configuration. An error counts as a failed check, unless the activity was cancelled. */
 export async function ask(on: Asking, assertion: UserAssertion): Promise<Assertion> {
   const { name } = assertion
   try {

@@ -6,13 +6,17 @@ import type { Manifest } from '../../core/records.ts'
 import { readChunks } from '../../process/local-files.ts'
 import { extentOf, type IndexLine, indexPart } from './records.ts'
 
-/** Where a restore puts a bundle. */
+/** Returns the path to which a restore in `dir` writes a part. */
 export const histories = (dir: string, part: string): string => join(dir, 'histories', part)
 
-/** As long as a history can be, and more: a damaged length asks for no more memory than that. */
+/** Larger than any real history. Limits the memory that a corrupt length prefix can claim. */
 const MOST = 256 * 1024 * 1024
 
-/** The bytes of each history. Throws INTEGRITY where the file ends within one. */
+/**
+ * Yields the encoded histories of a bundle file one at a time, without loading the whole file.
+ *
+ * @throws INTEGRITY if the file is truncated or a length prefix is too large.
+ */
 export async function* readBundle(file: string): AsyncGenerator<Buffer> {
   let held: Buffer = Buffer.alloc(0)
   const chunks: Buffer[] = []
@@ -31,7 +35,7 @@ export async function* readBundle(file: string): AsyncGenerator<Buffer> {
   if (held.length + more > 0) throw new HoldfastError('INTEGRITY', `${file} is cut off within a history`, { object: file })
 }
 
-/** How much more the first message needs. */
+/** Returns the number of bytes still needed to complete the first message. */
 function missing(held: Buffer): number {
   const head = lengthAt(held)
   return head ? head.bytes + head.length - held.length : 0
@@ -44,7 +48,7 @@ function cut(held: Buffer): { message: Buffer; rest: Buffer } | undefined {
   return { message: held.subarray(head.bytes, end), rest: held.subarray(end) }
 }
 
-/** A length in groups of seven bits, the lowest first; undefined where it is not all there. */
+/** Decodes the varint length prefix at the start of the buffer. Returns undefined if the prefix is incomplete. */
 function lengthAt(held: Buffer): { length: number; bytes: number } | undefined {
   let length = 0
   for (let at = 0; at < held.length; at += 1) {
@@ -63,7 +67,7 @@ export async function readIndex(bundle: string): Promise<{ lines: IndexLine[]; b
   return { lines: lines.map((line) => JSON.parse(line) as IndexLine), bytes }
 }
 
-/** Each run that the point holds, and where its history is: in which file, as which of it. */
+/** Yields the index line of each run in a restored recovery point, with its bundle file and its position in that file. */
 export async function* linesIn(manifest: Manifest, dir: string): AsyncGenerator<{ line: IndexLine; file: string; at: number }> {
   for (const part of Object.keys(extentOf(manifest).bundles).sort()) {
     const file = histories(dir, part)

@@ -9,7 +9,10 @@ export const PARTS = {
   schedules: { part: 'schedules.ndjson', role: 'schedules', required: true },
 } as const
 
-/** `recent` are the ones that have ended lately: the next incremental takes them again, since its list may hold more of them. */
+/**
+ * `recent` contains runs that closed shortly before the backup. The next incremental backup exports them again, because the list of runs
+ * may have been incomplete.
+ */
 export const GROUPS = ['open', 'closed', 'recent'] as const
 export type Group = (typeof GROUPS)[number]
 
@@ -17,27 +20,27 @@ export interface BundleRecord {
   group: Group
   histories: number
   events: number
-  /** Status to number of runs. */
+  /** Number of runs by status. */
   statuses: Record<string, number>
-  /** BLAKE3 of the bundle's index, which has one of each history. */
+  /** BLAKE3 digest of the bundle's index, which contains the digest of each history. */
   index: string
 }
 
-/** What the manifest's consistency says beside its time. */
+/** The driver-specific fields of the manifest's `consistency`. */
 export interface Extent {
-  /** Runs that ended before it are in the bundles of the group `closed`. */
+  /** Runs that closed before this time are in the bundles of the `closed` group. */
   through?: string
-  /** By the name of its part. */
+  /** Bundles by part name. */
   bundles: Record<string, BundleRecord>
 }
 
-/** A line of a bundle's index; histories lie in the bundle in the same order. */
+/** One line of a bundle's index. The lines have the same order as the histories in the bundle. */
 export interface IndexLine {
   workflowId: string
   runId: string
   type: string
   taskQueue: string
-  /** From its last event. */
+  /** Derived from the last event of the history. */
   status: string
   start?: string
   close?: string
@@ -57,7 +60,7 @@ export function extentOf(manifest: Manifest): Extent {
   return { bundles, ...(through !== undefined && { through }) }
 }
 
-/** Of all bundles of some groups together. */
+/** Returns the summed counts and a combined digest of all bundles in the given groups. */
 export function totalOf(bundles: Extent['bundles'], groups: readonly Group[]): Inventory[string] {
   const parts = Object.keys(bundles).sort()
   const records = parts.flatMap((part) => bundles[part] ?? []).filter(({ group }) => groups.includes(group))

@@ -8,18 +8,21 @@ import type { AttributeTypes, NamespaceRecord } from './namespace.ts'
 import { extentOf, PARTS } from './records.ts'
 import { createSchedule, type Remaking, type ScheduleRecord } from './schedules.ts'
 
-/** What a restore may be asked for. Histories come along as files where they are wanted; nothing imports them. */
+/** The parts that a restore can select. Histories are written as files and never imported into a namespace. */
 export const CHOICES = ['namespace', 'search-attributes', 'schedules', 'running-schedules', 'histories'] as const
 type Choice = (typeof CHOICES)[number]
 
 export interface Wanted {
   schedules: boolean
-  /** Those that ran run again. */
+  /** If true, schedules that were active at backup time are restored unpaused. */
   running: boolean
   histories: boolean
 }
 
-/** Everything but what acts by itself, where nothing is chosen. The namespace and its attributes are always needed. */
+/**
+ * Resolves the selected parts. By default, everything is restored and schedules are paused. The namespace and its search attributes are
+ * always included.
+ */
 export function wantedOf(manifest: Manifest, { parts }: RestoreChoice = {}): Wanted {
   const unknown = parts?.find((part) => !CHOICES.includes(part as Choice))
   if (unknown !== undefined)
@@ -48,7 +51,7 @@ export function openRunsNotes(manifest: Manifest, folder?: string): string[] {
   return [`${count} runs were open at the time of the backup, and are not restarted. Their histories are in ${location}`]
 }
 
-/** The small parts, as they were written. */
+/** The parts of a recovery point other than the histories. */
 export interface Settings {
   namespace: NamespaceRecord
   attributes: AttributeTypes
@@ -68,7 +71,7 @@ export async function readSettings(
   }
 }
 
-/** Gives false where one of that id was there already, which is left as it is. */
+/** Creates a schedule. Returns false and changes nothing if the ID is already in use. */
 export async function createMissing(session: Session, record: ScheduleRecord, how: Remaking): Promise<boolean> {
   try {
     await createSchedule(session, record, how)

@@ -1,4 +1,6 @@
-/** Histories through the workflow code that made them, in a process of its own: a worker's library stays out of this one. */
+/**
+ * Replays a sample of histories against the user's workflow code, in a child process so that this process does not load the worker library.
+ */
 import { readFile, writeFile } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -36,7 +38,7 @@ export async function replay(
   return { ok, expected, actual: ok ? expected : broken.slice(0, 3).join('; ') || `${verdicts.length} of ${chosen.length} were replayed` }
 }
 
-/** The newest of each type, then the next newest of each, until there are enough. */
+/** Selects up to `sample` histories round-robin across workflow types, newest first. */
 async function choose(
   manifest: Manifest,
   dir: string,
@@ -49,7 +51,7 @@ async function choose(
     const ofType = byType.get(line.type) ?? []
     byType.set(line.type, ofType)
     ofType.push({ start: line.start ?? '', history: { workflowId: line.workflowId, runId: line.runId, type: line.type, file, at } })
-    // No more than could be taken of it: the index of a namespace may be long.
+    // Limit memory use, because a namespace can have very many runs.
     if (ofType.length > 2 * sample) keepNewest(ofType, sample)
   }
   for (const ofType of byType.values()) keepNewest(ofType, sample)

@@ -1,4 +1,4 @@
-/** A recovery point in a scratch namespace: set up as it was, schedules paused, histories beside it as files. */
+/** Reads the selected parts of a recovery point and restores them to a scratch namespace, with schedules paused and histories as files. */
 import { mkdir, statfs, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -14,7 +14,7 @@ import { extentOf, indexPart } from './records.ts'
 import { createMissing, openRunsNotes, readSettings, type Settings, type Wanted, wantedOf } from './recreate.ts'
 import { destroyScratch, makeScratch, withScratch } from './scratch.ts'
 
-/** What a verification compares with; kept beside the instance. */
+/** The expected state for a verification, saved in the instance's directory. */
 export interface Kept extends Settings {
   wanted: Wanted
 }
@@ -40,7 +40,7 @@ export async function restoreScratch(
       await addAttributes(session, settings.attributes, context.signal)
       for (const [parts, record] of settings.schedules.entries()) {
         if (parts % 50 === 0) context.onProgress({ phase: 'schedules', parts })
-        // Never running in a scratch place, whatever was chosen.
+        // Schedules in a scratch instance are always paused, regardless of the selection.
         await createMissing(session, record, { point: `${manifest.source}/${manifest.id}`, running: false, dir })
       }
       const notes = openRunsNotes(manifest, wanted.histories ? histories(dir, 'open') : undefined)
@@ -54,7 +54,7 @@ export async function restoreScratch(
   }
 }
 
-/** Bundles and their indexes, as files. */
+/** Downloads the bundles and their indexes into `dir`. Returns their uncompressed size in bytes. */
 async function fetchBundles(context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string): Promise<number> {
   const artifacts = Object.keys(extentOf(manifest).bundles).flatMap((part) => [partOf(manifest, part), partOf(manifest, indexPart(part))])
   const totalBytes = artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)

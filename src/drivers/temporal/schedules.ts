@@ -1,11 +1,11 @@
-/** Schedules as the server itself describes them: the SDK's own objects would lose what it does not know. */
+/** Reads and recreates schedules through the raw gRPC API, because the SDK's schedule objects drop fields that they do not know. */
 import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
 import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
 import { type InOrder, inOrder } from '../common/in-order.ts'
 import { Memo, Schedule, SearchAttributes } from '../../temporal/messages.ts'
 import { jsonOf } from './namespace.ts'
 
-/** In protobufjs's JSON. */
+/** A schedule in protobufjs JSON. */
 export interface ScheduleRecord {
   id: string
   schedule: { state?: ScheduleState } & Record<string, unknown>
@@ -21,12 +21,12 @@ interface ScheduleState {
 const AT_ONCE = 16
 const HOW: InOrder<{ id: string }> = { width: AT_ONCE, weight: () => 1, most: AT_ONCE }
 
-/** In the order of their list; one that is deleted meanwhile is none. */
+/** Yields all schedules in list order, skipping any that are deleted during the iteration. */
 export async function* readSchedules(session: Session): AsyncGenerator<ScheduleRecord> {
   for await (const record of inOrder(listSchedules(session), HOW, ({ id }) => findSchedule(session, id))) if (record) yield record
 }
 
-/** Of these ids, whatever the list says, which lags behind; undefined for one that there is not. */
+/** Fetches schedules by ID, because the list of schedules is only eventually consistent. Yields undefined for a missing schedule. */
 export async function* findSchedules(session: Session, wanted: readonly { id: string }[]): AsyncGenerator<ScheduleRecord | undefined> {
   async function* all(): AsyncGenerator<{ id: string }> {
     yield* wanted
@@ -60,20 +60,20 @@ export async function findSchedule(session: Session, id: string): Promise<Schedu
 
 export const isPaused = ({ schedule }: ScheduleRecord): boolean => schedule.state?.paused === true
 
-/** All of it but whether it is paused and the note, which a restore changes. */
+/** Returns a digest of the schedule without its paused flag and note, which a restore changes. */
 export function definitionOf({ schedule: { state = {}, ...schedule }, memo = {}, searchAttributes = {}, id }: ScheduleRecord): string {
   const { paused: _, notes: __, ...rest } = state
   return digestOf(canonicalBytes({ id, schedule, state: rest, memo, searchAttributes }))
 }
 
-/** What tells a restored one from others; where it came from, and how it was there. */
+/** Returns the note prefix that marks a schedule as restored from the recovery point. */
 const markOf = (point: string): string => `restored by Holdfast from ${point}`
 
-/** Whether it was made by an earlier try of the same restore. */
+/** Returns true if the schedule's note says that it was restored from this recovery point, for example by an earlier attempt. */
 export const isOurs = ({ schedule }: ScheduleRecord, point: string): boolean =>
   schedule.state?.notes?.startsWith(`${markOf(point)};`) === true
 
-/** The note tells how it was: paused here says nothing of there. */
+/** Returns the state for a restored schedule. Its note records the original note and whether the original was paused. */
 export function restoredState(record: ScheduleRecord, point: string, running: boolean): ScheduleState {
   const { paused = false, notes = '', ...rest } = record.schedule.state ?? {}
   const was = `${paused ? 'paused' : 'running'} there${notes ? `, with the note: ${notes}` : ''}`
@@ -83,16 +83,16 @@ export function restoredState(record: ScheduleRecord, point: string, running: bo
 export interface Remaking {
   /** `<source>/<id>`. */
   point: string
-  /** Whether those that ran run again at once. */
+  /** If true, schedules that were active at backup time are restored unpaused. */
   running: boolean
-  /** The folder of the restore: the same for each of its tries, and another for the next restore. */
+  /** The restore's directory. It is the same for all attempts and differs between restores. */
   dir: string
 }
 
-/** A request that the server has answered before makes nothing, also where what it made then is gone. */
+/** The ID must differ between restores: the server ignores a repeated request ID, even if the schedule was deleted in the meantime. */
 const requestIdOf = (dir: string, id: string): string => digestOf(Buffer.from(`${dir} ${id}`))
 
-/** Makes it as it was, paused unless `running` and it ran. */
+/** Creates the schedule. It is paused unless `running` is set and the original was active. */
 export async function createSchedule(session: Session, record: ScheduleRecord, { point, running, dir }: Remaking): Promise<void> {
   const { id: scheduleId, schedule, memo, searchAttributes } = record
   await session.ask(({ workflowService }) =>
@@ -107,7 +107,7 @@ export async function createSchedule(session: Session, record: ScheduleRecord, {
   )
 }
 
-/** Gives one that is there the captured definition; its memo stays, which the API does not change. */
+/** Replaces the definition of an existing schedule. The memo is unchanged, because the API does not update it. */
 export async function updateSchedule(session: Session, record: ScheduleRecord, point: string, running: boolean): Promise<void> {
   const { id: scheduleId, schedule, searchAttributes = {} } = record
   await session.ask(({ workflowService }) =>

@@ -1,4 +1,6 @@
-/** The scratch instance of a restore: a namespace on a private dev server, which keeps its state in the folder of the restore. */
+/**
+ * Manages the scratch instance of a restore: a namespace on a private Temporal dev server that keeps its state in the restore's directory.
+ */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'

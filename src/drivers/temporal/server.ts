@@ -12,7 +12,7 @@ const START_MS = 120_000
 const logOf = (dir: string): string => join(dir, 'server.log')
 const addressOf = (dir: string): string => join(dir, 'address')
 
-/** Starts it, or finds it running; resolves once it answers. */
+/** Starts a headless dev server on the loopback interface unless one is running in `dir`. Returns its address once it responds. */
 export async function startServer(program: string, dir: string, signal?: AbortSignal): Promise<string> {
   if ((await processesIn(dir)).length === 0) {
     const [port, http, metrics] = await freePorts(3)
@@ -29,7 +29,7 @@ export async function startServer(program: string, dir: string, signal?: AbortSi
     ]
     for (const [flag, value] of Object.entries({ port, 'http-port': http, 'metrics-port': metrics })) words.push(`--${flag}`, String(value))
     await writeFile(addressOf(dir), `127.0.0.1:${port}`)
-    // A session of its own: the end of the worker does not end it.
+    // Start it in its own session, so that it outlives the worker and users can inspect the instance.
     const script = 'log=$1; shift; exec setsid --fork "$0" "$@" >>"$log" 2>&1 </dev/null'
     await run({ program: 'sh', args: ['-c', script, program, logOf(dir), ...words], cwd: dir }, { signal })
   }
@@ -41,7 +41,7 @@ export async function startServer(program: string, dir: string, signal?: AbortSi
     )
     if (await asking.catch(() => undefined)) return true
     signal?.throwIfAborted()
-    // Asked after it did not answer: one that ends in between is seen the next time.
+    // Check for the process only after a failed request. If it exits just after this check, the next poll notices.
     if ((await processesIn(dir)).length === 0) throw await notStarted(dir)
     return false
   }
@@ -49,7 +49,7 @@ export async function startServer(program: string, dir: string, signal?: AbortSi
   return address
 }
 
-/** All different: each is held until the last is known. */
+/** Returns distinct free ports by holding each one open until all are allocated. */
 async function freePorts(count: number): Promise<number[]> {
   const servers = Array.from({ length: count }, () => createServer())
   try {

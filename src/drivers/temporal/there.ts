@@ -8,8 +8,8 @@ import type { Settings } from './recreate.ts'
 import { findSchedules, isOurs } from './schedules.ts'
 
 /**
- * Those of the point's schedules that are there, but for what an earlier try of the same restore made. Each is asked for:
- * the list of schedules lags behind.
+ * Returns the IDs of the backed-up schedules that already exist, except those restored from the same recovery point. Fetches each by ID,
+ * because the list of schedules is only eventually consistent.
  */
 async function schedulesThere(session: Session, manifest: Manifest, { schedules }: Settings): Promise<string[]> {
   const there: string[] = []
@@ -18,7 +18,10 @@ async function schedulesThere(session: Session, manifest: Manifest, { schedules 
   return there.sort()
 }
 
-/** Throws SOURCE_UNFIT where something would have to be changed that the mode leaves alone; `empty` is the mode where none is named. */
+/**
+ * Throws SOURCE_UNFIT if a search attribute has a different type, or if the mode is `empty` (the default) and a backed-up schedule already
+ * exists.
+ */
 export async function requireFree(
   session: Session,
   manifest: Manifest,

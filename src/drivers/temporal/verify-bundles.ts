@@ -14,7 +14,7 @@ const KINDS: readonly { name: string; groups: readonly Group[] }[] = [
   { name: 'closed runs', groups: ['closed', 'recent'] },
 ]
 
-/** Counts by the indexes; at depth full each history is decoded, counted and compared by its digest. */
+/** Compares the bundle indexes with the manifest. At depth `full`, it also decodes each history and checks its digest and event count. */
 export async function bundleAssertions(
   context: DriverContext,
   manifest: Manifest,

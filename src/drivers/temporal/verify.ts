@@ -1,4 +1,4 @@
-/** Every assertion of a proof, on a scratch namespace that a restore filled and on the histories beside it. */
+/** Verifies a restored scratch namespace and its history files against the manifest, and runs the user's checks. */
 import { readFile } from 'node:fs/promises'
 import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
 import { messageOf } from '../../core/errors.ts'
@@ -59,7 +59,7 @@ async function assertionsOf(on: Verification, { depth, assertions }: VerifyOptio
   return found
 }
 
-/** Green, since nothing is wrong: it keeps a reader of the proof from taking structure for more than it is. */
+/** A passing check which tells readers of the report that the histories were checked for structure only. */
 const REPLAY_NOT_ASKED: Assertion = {
   name: 'replayability',
   ok: true,

@@ -1,11 +1,14 @@
-/** Finds the active node of a cluster. A snapshot is never sent to a standby. */
 import { HoldfastError } from '../../core/errors.ts'
 import { clusterOf, type Leader, leaderOf } from './facts.ts'
 import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
 
 const isActive = ({ ha_enabled, is_self }: Leader): boolean => is_self === true || ha_enabled === false
 
-/** Returns the node's answer to `sys/leader`. Throws SOURCE_UNREACHABLE, which is retried, unless it is the active node. */
+/**
+ * Returns the node's `sys/leader` response.
+ *
+ * @throws SOURCE_UNREACHABLE (retryable) if the node is a standby.
+ */
 export async function requireActive(vault: Vault): Promise<Leader> {
   const leader = await leaderOf(vault)
   if (isActive(leader)) return leader
@@ -19,12 +22,12 @@ export async function requireActive(vault: Vault): Promise<Leader> {
 /** Runs `use` with the active node of the source's cluster: the configured node, or the node that its `sys/leader` names. */
 export function withActiveNode<T>(work: Work, signal: AbortSignal | undefined, use: (active: Vault) => Promise<T>): Promise<T> {
   return withVault(work, sourcePlace(work), signal, async (configured) => {
-    // First, because it explains a sealed node best.
+    // Read the cluster id first, because that request produces the clearest error for a sealed node.
     const cluster = await clusterOf(configured)
     const leader = await leaderOf(configured)
     if (isActive(leader)) return use(configured)
     const url = leader.leader_address?.replace(/\/+$/, '') ?? ''
-    // The token must not leave TLS because of an advertised address.
+    // Never follow an advertised address from HTTPS to HTTP, which would send the token unencrypted.
     const usable = url.startsWith('https://') || (url.startsWith('http://') && configured.url.startsWith('http://'))
     return withVault(work, { ...sourcePlace(work), url: usable ? url : configured.url }, signal, async (active) => {
       await requireActive(active)

@@ -1,4 +1,4 @@
-/** A raft snapshot read while it passes: its members, whose SHA-256 have to be those that the server wrote beside them. */
+/** Validates a Raft snapshot archive while it is streamed, by comparing its members with its SHA256SUMS file. */
 import { createHash, type Hash } from 'node:crypto'
 import { once } from 'node:events'
 import { createGunzip, type Gunzip } from 'node:zlib'
@@ -9,21 +9,25 @@ import { passTar } from '../files/tar-reader.ts'
 export interface SnapshotFacts {
   index: number
   term: number
-  /** Addresses of the nodes, for the cluster's own talk. */
+  /** Raft cluster addresses of the nodes, separated by spaces. */
   servers: string
   'state bytes': number
-  /** Equal for an unchanged server, while archives differ. */
+  /** SHA-256 of the SHA256SUMS file. Unlike the archive bytes, it is the same for two snapshots of an unchanged server. */
   sums: string
   'meta.json': string
   'state.bin': string
   [name: string]: string | number
 }
 
-/** Gives the bytes on as they come; `found` is told at their end. Throws INTEGRITY there where it is no whole snapshot. */
+/**
+ * Passes the stream through and calls `onValidated` at its end.
+ *
+ * @throws INTEGRITY if the snapshot is incomplete or damaged.
+ */
 export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: SnapshotFacts) => void): AsyncGenerator<Buffer> {
   const gunzip = createGunzip()
   const reading = readMembers(gunzip)
-  // Heard below, also where the other side fails first.
+  // Prevents an unhandled rejection if the input stream fails first. The promise is awaited below.
   reading.catch(() => {})
   try {
     for await (const chunk of stream) {
@@ -37,7 +41,11 @@ export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: Sna
   }
 }
 
-/** Of a file that is whole. */
+/**
+ * Validates a snapshot file and returns its metadata.
+ *
+ * @throws INTEGRITY if the snapshot is incomplete or damaged.
+ */
 export async function factsOfFile(file: string): Promise<SnapshotFacts> {
   let facts: SnapshotFacts | undefined
   const passing = checked(readChunks(file), (found) => {
@@ -51,7 +59,7 @@ export async function factsOfFile(file: string): Promise<SnapshotFacts> {
 interface Member {
   hash: Hash
   bytes: number
-  /** Of the small ones. */
+  /** The content, kept only for the small text members. */
   text: Buffer[]
 }
 

@@ -1,4 +1,4 @@
-/** One snapshot, streamed and checked while it passes, and what the server says of itself around it. */
+/** Streams and validates a Raft snapshot, and records the server's inventory before and after it. */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
@@ -63,7 +63,7 @@ async function take(vault: Vault, context: DriverContext, sink: ArtifactSink) {
   return { artifact, facts }
 }
 
-/** What was damaged on its way comes whole at the next try. */
+/** Marks an INTEGRITY error as retryable, because the snapshot may have been damaged in transit. */
 function brokenOff(error: unknown, url: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') return error
   return new HoldfastError('INTEGRITY', `${url}: ${error.message}`, {
@@ -86,7 +86,7 @@ async function selfOf(vault: Vault, { config }: Work): Promise<Inventory> {
 const hiddenWarning = (hidden: readonly string[]): string[] =>
   hidden.length === 0 ? [] : [`the token may not list ${hidden.join(', ')}, so a verification does not compare them`]
 
-/** The snapshot is of a moment between the two: what was the same at both is what it has. */
+/** The snapshot was taken between the two inventories, so only entries that are equal in both are assumed to be in it. */
 function stable(first: Inventory, second: Inventory): { same: Inventory; moved: string[] } {
   const names = [...new Set([...Object.keys(first), ...Object.keys(second)])]
   const isSame = (name: string) => JSON.stringify(first[name]) === JSON.stringify(second[name])

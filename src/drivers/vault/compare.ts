@@ -1,11 +1,10 @@
-/** A server against what a point says of its contents. */
 import type { Assertion, Inventory, Manifest } from '../../core/records.ts'
 import { contentsOf } from './facts.ts'
 import type { Vault } from './server.ts'
 
 const COMPARED = /^(mounts|auth methods|mount |auth |keys of )/
 
-/** One assertion for each thing; digests are compared at depth `full`. */
+/** Compares the server with a manifest's inventory, with one check per entry. Key digests are compared only at depth `full`. */
 export async function compareContents(
   vault: Vault,
   { inventory = {} }: Pick<Manifest, 'inventory'>,
@@ -22,7 +21,7 @@ export async function compareContents(
     })
 }
 
-/** In order of the names: a manifest that was stored has an order of its own. */
+/** Sorts the fields by name, because a stored manifest may order them differently. */
 function shown(facts: Inventory[string] = {}, depth: 'restore' | 'full'): string {
   return Object.entries(facts)
     .filter(([name]) => depth === 'full' || name !== 'digest')

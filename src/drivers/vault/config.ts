@@ -1,4 +1,4 @@
-/** What a source of this driver is configured with: a Vault or an OpenBao with raft storage, and one that restores are proved on. */
+/** Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups. */
 import { z } from 'zod'
 import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
@@ -11,6 +11,7 @@ const tls = z
   .strictObject({ caFile: z.string().optional().describe('certificate of the authority that signed the one of the server, in PEM format') })
   .prefault({})
 
+/** Schema of a source with `driver: vault`. */
 export const vaultSource = z.strictObject({
   driver: z.literal('vault'),
   ...everySource,

@@ -1,4 +1,4 @@
-/** What a Vault says of itself: its seal, its cluster, its engines and ways to log in, and how many keys there are. */
+/** Reads a Vault's seal status, cluster identity, mounts, auth methods and key counts, and compares them with a manifest. */
 import type { Inventory, Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { createUnorderedDigest } from '../common/unordered-digest.ts'
@@ -20,7 +20,11 @@ export interface SealStatus {
 export const sealStatus = async (vault: Vault): Promise<SealStatus> =>
   (await vault.ask('GET', 'sys/seal-status')).body as unknown as SealStatus
 
-/** Throws SOURCE_UNFIT where it is sealed: it does not say who it is then. */
+/**
+ * Returns the cluster id.
+ *
+ * @throws SOURCE_UNFIT if the server is sealed or not initialised, because it reports no id then.
+ */
 export async function clusterOf(vault: Vault): Promise<string> {
   const { sealed, initialized, cluster_id } = await sealStatus(vault)
   if (cluster_id !== undefined) return cluster_id
@@ -52,7 +56,10 @@ interface Mount {
   options?: Record<string, string> | null
 }
 
-/** By name, what may be seen; `hidden` is what the token may not list. */
+/**
+ * Lists the mounts, the auth methods, and the key count and digest of each KV version 2 mount. `hidden` has the paths that the token may
+ * not list.
+ */
 export async function contentsOf(vault: Vault, onProgress: () => void): Promise<{ inventory: Inventory; hidden: string[] }> {
   const inventory: Inventory = {}
   const hidden: string[] = []
@@ -78,7 +85,7 @@ async function mountsOf(vault: Vault, what: 'mounts' | 'auth'): Promise<Record<s
   return status === 403 ? undefined : (body['data'] as Record<string, Mount>)
 }
 
-/** Names go into the digest and nowhere else. Undefined where any folder may not be listed. */
+/** Counts and hashes the key names of a mount without storing them. Returns undefined if the token may not list one of its folders. */
 async function keysOf(vault: Vault, mount: string, onProgress: () => void): Promise<{ keys: number; digest: string } | undefined> {
   const digest = createUnorderedDigest()
   let keys = 0

@@ -1,4 +1,4 @@
-/** Vault and OpenBao with raft storage: a snapshot whose inner checksums are checked, restored with the guards that a seal needs. */
+/** Driver that backs up and restores Raft snapshots of Vault and OpenBao. */
 import { requireOneMoment } from '../common/one-moment.ts'
 import type { DriverWiring, SourceDriver } from '../driver.ts'
 import { capture } from './capture.ts'

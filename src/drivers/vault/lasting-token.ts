@@ -1,4 +1,4 @@
-/** Whether somebody can seal the scratch again once it has what was restored. */
+/** Checks that a token will be able to seal the scratch server again after a restore. */
 import { createHash } from 'node:crypto'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
@@ -8,15 +8,17 @@ const HOUR_MS = 3_600_000
 const RECORD = 'scratch token'
 
 /**
- * After the restore the scratch knows the tokens of the source as they were at the backup. One that it does not know, or that
- * has ended there, could not seal it again, and everything restored would stay readable: so this is asked before it is opened.
+ * After a restore, the scratch server has the source's tokens as of the backup. A token that is newer or has expired could not seal it, and
+ * the restored secrets would stay readable. Call this before unsealing.
+ *
+ * @throws SOURCE_UNFIT if the token may not be valid after the restore.
  */
 export async function requireLastingToken(work: Work, { consistency, inventory }: Manifest, signal: AbortSignal): Promise<void> {
   const place = work.config.scratch
   if (!place) return
   const { status, body } = await lookUpToken(work, signal).catch(async (error: unknown): Promise<Reply> => {
     signal.throwIfAborted()
-    // The backups of a source that was lost can still be verified, by what they recorded.
+    // If the source is unavailable, use the expiry recorded at backup time, so that its backups can still be verified.
     const { digest, ends } = inventory?.[RECORD] ?? {}
     if (digest === (await tokenDigest(work))) return { status: 200, body: { data: { expire_time: ends } } }
     throw new HoldfastError(
@@ -48,7 +50,10 @@ export async function requireLastingToken(work: Work, { consistency, inventory }
   )
 }
 
-/** When the token ends, for a verification while the source is down. A backup does not need the token, so it never fails for it. */
+/**
+ * Returns an inventory entry with the token's digest and expiry, for verifications while the source is down. A failed lookup returns no
+ * entry and does not fail the backup.
+ */
 export async function recordToken(work: Work, signal: AbortSignal): Promise<Inventory> {
   const reply = work.config.scratch && (await lookUpToken(work, signal).catch(() => undefined))
   if (reply?.status !== 200) return {}
@@ -58,7 +63,7 @@ export async function recordToken(work: Work, signal: AbortSignal): Promise<Inve
 
 const tokenOf = ({ config }: Work): string => config.scratch?.restoredToken ?? config.token
 
-/** Long enough to tell two tokens apart, and no longer: manifests are not secret. */
+/** Truncated to eight hex digits, which is enough to tell tokens apart, because manifests are not secret. */
 async function tokenDigest(work: Work): Promise<string> {
   const token = await work.secret(tokenOf(work))
   return createHash('sha256').update(token).digest('hex').slice(0, 8)
@@ -70,7 +75,7 @@ function lookUpToken(work: Work, signal: AbortSignal): Promise<Reply> {
   return withVault(work, { ...source, token: tokenOf(work) }, signal, ask)
 }
 
-/** Of a token that never ends there is only `creation_time`, in seconds. */
+/** A token that never expires has only `creation_time`, in Unix seconds. */
 interface TokenFacts {
   creation_time?: number
   issue_time?: string

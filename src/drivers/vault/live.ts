@@ -1,4 +1,4 @@
-/** A restore over the live server: one request, and the guards around it that a seal needs. */
+/** Restores a snapshot to the live Vault, with checks that prevent leaving it sealed with keys that the operator does not have. */
 import { access, rm } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
@@ -46,7 +46,7 @@ export function createLive(work: Work): LiveRestore {
   }
 }
 
-/** `host:port/cluster`: where it is, and which one answers there. */
+/** Returns `host:port/<cluster id>`. */
 const fingerprintOf = async ({ config }: Work, vault: Vault): Promise<string> => `${new URL(config.url).host}/${await clusterOf(vault)}`
 
 const askedOf = (fingerprint: string): Asked => ({
@@ -55,7 +55,7 @@ const askedOf = (fingerprint: string): Asked => ({
   meaning: 'this is the server to restore to',
 })
 
-/** On another cluster it is sealed afterwards, and stays so for whoever has not the keys of the source. */
+/** Requires `--mode replace` for a snapshot of another cluster, because afterwards only the source's keys can unseal the server. */
 function requireKeysKnown(manifest: Manifest, cluster: string, { mode }: RestoreChoice): void {
   if (mode === 'empty' || mode === 'upsert')
     throw new HoldfastError('INPUT_INVALID', `Cannot use --mode ${mode}: a Vault is always restored as a whole`, {
@@ -84,7 +84,10 @@ interface Swapping {
   filling: Filling
 }
 
-/** A forced restore leaves the server sealed. A seal alone proves nothing, because a restart also seals the server. */
+/**
+ * Detects a forced restore by an earlier attempt, which leaves the server sealed. The journal must confirm it, because a restart also seals
+ * the server.
+ */
 async function sealedByEarlierAttempt(work: Work, { dir, context }: Filling): Promise<boolean> {
   const { url, accepted } = (await readNote(dir)) ?? {}
   if (url === undefined || !(await withVault(work, { ...sourcePlace(work), url }, context.signal, sealStatus)).sealed) return false
@@ -113,12 +116,15 @@ async function swap(work: Work, vault: Vault, manifest: Manifest, { confirm, oid
   if (ownCluster) return swapOwn(work, vault, manifest, filling)
   await writeNote(dir, { url: vault.url })
   await sendForeign(work, vault, FORCE, file, () => writeNote(dir, { url: vault.url, accepted: true }))
-  // The note stays: another try would find the server sealed, and nobody would know why.
+  // Keep the journal, so that a retry can tell why the server is sealed.
   await rm(file, { force: true })
   return forced(manifest)
 }
 
-/** It stays open, also where its unseal keys were changed since the backup; then it takes the snapshot by force only. */
+/**
+ * Restores a snapshot of the same cluster, which leaves the server unsealed. If the unseal keys have changed since the backup, the snapshot
+ * must be forced.
+ */
 async function swapOwn(work: Work, vault: Vault, manifest: Manifest, { context, choice, dir }: Filling): Promise<Swapped> {
   let confirmed = false
   const send = async (path: string) => {
@@ -146,9 +152,12 @@ async function swapOwn(work: Work, vault: Vault, manifest: Manifest, { context, 
   return { ...swapped, notes: [...keys, ...notes] }
 }
 
-/** With a `confirmed` restore, differences are later writes by clients. Without it, the comparison is the only evidence. */
+/**
+ * Compares the restored server with the manifest. If the marker `confirmed` the restore, differences are later client writes and become
+ * warnings. Otherwise they fail the restore.
+ */
 async function restored(vault: Vault, manifest: Manifest, context: DriverContext, confirmed: boolean): Promise<Swapped> {
-  // An error here would have the restore tried again, and what was written since would be lost.
+  // Do not throw here. A retry would repeat the restore and discard the writes made since.
   const red = await differences(vault, manifest, context).catch((error: unknown) => [
     `the server could not be compared with recovery point ${manifest.id}: ${messageOf(error)}`,
   ])

@@ -1,7 +1,3 @@
-/**
- * Evidence that a server has applied a snapshot. Its HTTP status is sent before it restores, and its Raft index advances with
- * every write. So a marker is written to the token's cubbyhole beforehand: no snapshot contains it, and a restore removes it.
- */
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { happens } from '../../process/wait.ts'
@@ -9,13 +5,17 @@ import { sealStatus } from './facts.ts'
 import type { Vault, Work } from './server.ts'
 
 /**
- * Runs `restore`, and resolves to true once the marker is gone. Resolves to false if the token has no cubbyhole (a batch token,
- * or one without the policy `default`). Throws VERIFY_FAILED if the marker remains or cannot be read.
+ * Runs `restore` and confirms that the server applied the snapshot. The HTTP status is sent before the restore, and any write advances the
+ * Raft index, so neither confirms it. Instead, a marker is written to the token's cubbyhole first. No snapshot contains the marker, so a
+ * restore removes it.
+ *
+ * @returns True once the marker is gone. False if the token has no cubbyhole (a batch token, or a token without the `default` policy).
+ * @throws VERIFY_FAILED if the marker remains or cannot be read.
  */
 export async function restoreWithMarker({ config }: Work, vault: Vault, restore: () => Promise<void>): Promise<boolean> {
   const path = `cubbyhole/holdfast-restore-${crypto.randomUUID()}`
   const { status } = await vault.ask('PUT', path, { body: { purpose: 'removed by a restore' }, accept: [400, 403, 404] })
-  // 403 after the restore: the token is newer than the snapshot.
+  // A 403 after the restore means that the token is newer than the snapshot.
   const readStatus = async () => (await vault.ask('GET', path, { accept: [403, 404] })).status
   if (status >= 300 || (await readStatus()) !== 200) return restore().then(() => false)
   try {

@@ -1,4 +1,4 @@
-/** Whether a capture of this server can succeed, and a restore over it, before it is begun. Changes nothing. */
+/** Read-only checks that a Vault can be backed up and restored. */
 import type { DriverContext, Preflight } from '../driver.ts'
 import { SNAPSHOT } from './capture.ts'
 import { type SealStatus, sealStatus } from './facts.ts'
@@ -7,7 +7,7 @@ import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
 type Finding = Preflight['findings'][number]
 
 const FORCE = `${SNAPSHOT}-force`
-/** Nobody tells how large a snapshot will be: about an empty one. */
+/** The API does not report the snapshot size in advance, so this is roughly the size of an empty snapshot. */
 const ESTIMATE = 64 * 1024
 
 export async function preflight(work: Work, context: DriverContext): Promise<Preflight> {

@@ -1,4 +1,4 @@
-/** A point restored to be looked at: read and checked in a folder of the worker, and put on the scratch where there is one. */
+/** Downloads and validates a snapshot, and restores it to the scratch server if one is configured. */
 import type { Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { shellWord } from '../../core/shell.ts'
@@ -45,7 +45,7 @@ export async function restoreScratch(
   }
 }
 
-/** The archive as a file in a new folder, whole and the one that was captured. */
+/** Downloads the snapshot into `dir`, validates its checksums and returns its metadata. */
 export async function fetchArchive(
   context: DriverContext,
   manifest: Manifest,
@@ -76,7 +76,7 @@ async function putOnScratch(work: Work, context: DriverContext, manifest: Manife
     await writeNote(dir, { url: vault.url })
     await open(work, vault)
     await requireOther(work, vault, manifest).catch(async (error: unknown) => {
-      // It is not ours to seal.
+      // Clear the journal, so that clean-up does not seal a server that may be the source.
       await writeNote(dir, {})
       throw error
     })
@@ -86,12 +86,12 @@ async function putOnScratch(work: Work, context: DriverContext, manifest: Manife
     const done = await withVault(work, place, context.signal, (vault) =>
       sendSnapshot(work, vault, FORCE, archiveIn(dir)).then(
         async () => {
-          // With the keys of the source already, it stays open.
+          // A scratch server that already has the source's keys stays unsealed after the restore.
           await sealRestored(work, context.signal)
           return true
         },
         async (error: unknown) => {
-          // One of the two is of the life that the scratch has now.
+          // Try the next token. The original token is valid only until the first restore, and the restored token only after it.
           if (isStatus(error, 403)) return false
           if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') throw error
           await writeNote(dir, { url: vault.url, damaged: error.message })

@@ -1,6 +1,8 @@
 /**
- * The Vault that restores are proved on. It takes over the seal, the tokens and the name of the source, so that it is
- * opened with the keys of the source, for as long as it is looked at, and sealed again whatever happened.
+ * Seals and unseals the scratch Vault that verifies backups, and keeps the journal of a restore.
+ *
+ * After a restore, the scratch server has the seal, tokens and cluster name of the source. It is unsealed with the source's keys only while
+ * in use, and is sealed again even after a failure.
  */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -17,12 +19,12 @@ import { isStatus, type Place, sourcePlace, type Vault, type Work, withVault } f
 export const FORCE = `${SNAPSHOT}-force`
 export const archiveIn = (dir: string): string => join(dir, 'raft.snap')
 
-/** Of one restore, in its folder: what has to be undone. */
+/** State of one restore, kept in its folder for retries and clean-up. */
 export interface Note {
   url?: string
   /** Set once a live server has accepted the snapshot of another cluster. */
   accepted?: true
-  /** What the server found damaged. */
+  /** The error message, if the server rejected the snapshot as damaged. */
   damaged?: string
 }
 const noteIn = (dir: string): string => join(dir, 'vault.json')
@@ -39,19 +41,21 @@ export async function readNote(dir: string): Promise<Note | undefined> {
   return text === undefined ? undefined : (JSON.parse(text) as Note)
 }
 
-/** With a token of the source, which it has once it was restored. */
+/** Returns the scratch endpoint with a token of the source, which is valid there after a restore. */
 export function restoredPlace({ config }: Work): Place | undefined {
   const { scratch } = config
   return scratch && { url: scratch.url, token: scratch.restoredToken ?? config.token, caFile: scratch.tls.caFile }
 }
 
-/** With the token of its first life. */
+/** Returns the scratch endpoint with its original token, which is valid until the first restore. */
 export function firstPlace({ config }: Work): Place | undefined {
   const { scratch } = config
   return scratch && { url: scratch.url, token: scratch.token, caFile: scratch.tls.caFile }
 }
 
-/** It may be the source by another address, and would be replaced. */
+/**
+ * Throws SOURCE_UNFIT if the scratch server is a node of the source, possibly under another address. A restore would overwrite the source.
+ */
 export async function requireOther(work: Work, vault: Vault, { inventory = {} }: Manifest): Promise<void> {
   const { leader_cluster_address: here = '' } = await leaderOf(vault)
   const known = [String(inventory['cluster']?.['leader'] ?? ''), ...String(inventory['snapshot']?.['servers'] ?? '').split(' ')]
@@ -66,7 +70,11 @@ export async function requireOther(work: Work, vault: Vault, { inventory = {} }:
 
 const hostOf = (address: string): string => address.replace(/^https?:\/\//, '')
 
-/** Harmless where it is sealed. Throws SOURCE_UNFIT where no token may. */
+/**
+ * Seals the scratch server. Idempotent.
+ *
+ * @throws SOURCE_UNFIT if neither token has the permission.
+ */
 export async function sealAgain(work: Work, signal?: AbortSignal): Promise<void> {
   const places = [restoredPlace(work), firstPlace(work)].filter((place) => place !== undefined)
   for (const place of places) {
@@ -92,7 +100,7 @@ export async function sealAgain(work: Work, signal?: AbortSignal): Promise<void>
   )
 }
 
-/** The same for a server that has just restored a snapshot: it may still refuse its tokens, and seal itself. */
+/** Retries `sealScratch` until the request timeout. Right after a restore the server may still reject tokens, or seal itself. */
 export async function sealRestored(work: Work, signal: AbortSignal): Promise<void> {
   const isSealed = () =>
     sealAgain(work, signal).then(
@@ -103,7 +111,7 @@ export async function sealRestored(work: Work, signal: AbortSignal): Promise<voi
   if (!(await happens(isSealed, { timeoutMs, what: 'the scratch to be sealed', signal }))) await sealAgain(work, signal)
 }
 
-/** What was restored on the scratch is there, sealed; the next restore replaces it. */
+/** Seals the scratch server and removes `dir`. The restored data stays on the sealed server until the next restore replaces it. */
 export async function destroy(work: Work, dir: string): Promise<void> {
   const note = await readNote(dir)
   if (note?.url !== undefined && note.url === work.config.scratch?.url) await sealAgain(work)

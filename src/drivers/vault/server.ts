@@ -1,4 +1,4 @@
-/** One Vault or OpenBao: questions to its API, and snapshots from and to it as streams. */
+/** HTTP client for the Vault and OpenBao API, with streaming snapshot transfers. */
 import { createReadStream } from 'node:fs'
 import { readFile, stat } from 'node:fs/promises'
 import type { Readable } from 'node:stream'
@@ -30,9 +30,9 @@ export interface Reply {
 export interface Vault {
   url: string
   signal: AbortSignal | undefined
-  /** A status that is neither good nor among `accept` throws. */
+  /** Sends a JSON request. Throws if the status is 300 or higher and not in `accept`. */
   ask(method: 'GET' | 'PUT' | 'POST' | 'DELETE', path: string, options?: { body?: object; accept?: readonly number[] }): Promise<Reply>
-  /** What it answers, chunk by chunk; a connection that breaks off throws. */
+  /** Returns the response body as a stream, which fails if the connection breaks. */
   download(path: string): Promise<Readable>
   upload(path: string, file: string): Promise<void>
 }
@@ -50,7 +50,7 @@ interface Sending {
   body?: string | Readable
 }
 
-/** Runs `use` with the server; its connections are closed afterwards in any case. */
+/** Runs `use` with a client for `endpoint`, and closes the client's connections afterwards. */
 export async function withVault<T>(
   work: Work,
   place: Place,
@@ -64,7 +64,7 @@ export async function withVault<T>(
   const long = new Agent({ ...(ca && { connect: { ca } }), headersTimeout: times.snapshot, bodyTimeout: times.snapshot })
   const token = { 'x-vault-token': await secret(place.token), 'x-vault-request': 'true' }
   const namespace: Record<string, string> = place.namespace === undefined ? {} : { 'x-vault-namespace': place.namespace }
-  // A snapshot is of all namespaces, and only the root has it.
+  // Snapshot requests omit the namespace, because a snapshot covers all namespaces and is served only in the root namespace.
   const headersFor = (dispatcher: Agent) => ({ ...token, ...(dispatcher === short && namespace) })
   const send = async (dispatcher: Agent, path: string, options: Sending) => {
     try {

@@ -1,11 +1,10 @@
-/** Opens a restored server with the keys of the source. */
 import { seconds } from '../../core/duration.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { sealStatus } from './facts.ts'
 import { isStatus, type Vault, type Work } from './server.ts'
 
-/** Opens it with the keys of the source, where it is sealed; resolves once it is active. */
+/** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
 export async function open(work: Work, vault: Vault): Promise<void> {
   const { initialized, sealed } = await sealStatus(vault)
   if (!initialized)
@@ -22,10 +21,7 @@ export async function open(work: Work, vault: Vault): Promise<void> {
   })
 }
 
-/**
- * The keys may be of several generations, one after the other, with thresholds of their own: as many as the server needs are
- * tried from each place on.
- */
+/** The list may hold several generations of keys with different thresholds, so every consecutive run of `threshold` keys is tried. */
 async function unseal(work: Work, vault: Vault): Promise<void> {
   const keys = await Promise.all((work.config.scratch?.unsealKeys ?? []).map((reference) => work.secret(reference)))
   const { t: threshold } = await sealStatus(vault)

@@ -1,4 +1,4 @@
-/** Every assertion of a proof: of the archive by itself, and of the server that was restored from it, where there is one. */
+/** Verifies a Vault backup: the snapshot's checksums and, if a scratch server is configured, the restored contents. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Assertion, Manifest } from '../../core/records.ts'
 import type { DriverContext, Target, UserAssertion } from '../driver.ts'
@@ -64,7 +64,7 @@ async function onServer(
   return results
 }
 
-/** Whether there is something; what it is goes nowhere. */
+/** Checks only whether the path exists. The secret's value is never recorded. */
 async function userAssertion(vault: Vault, assertion: UserAssertion): Promise<Assertion> {
   const words = (there: boolean) => (there ? 'there' : 'not there')
   const { name } = assertion
@@ -74,7 +74,7 @@ async function userAssertion(vault: Vault, assertion: UserAssertion): Promise<As
     const actual = words(status !== 404)
     return { name, ok: actual === expected, expected, actual }
   } catch (error) {
-    // A question that cannot be asked is a red one.
+    // A failed request fails the check.
     if (vault.signal?.aborted || !(error instanceof HoldfastError)) throw error
     return { name, ok: false, expected, actual: messageOf(error) }
   }

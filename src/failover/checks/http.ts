@@ -1,10 +1,9 @@
-/** A check by HTTP: one GET, judged by its status alone. */
 import { get as getPlain } from 'node:http'
 import { get as getSecure } from 'node:https'
 import { messageOf } from '../../core/errors.ts'
 import type { Verdict } from './index.ts'
 
-/** Redirects are not followed: a status that leads elsewhere is not the wanted one. */
+/** Sends one GET request and compares the status code. Redirects are not followed. */
 export async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<Verdict> {
   try {
     const found = await statusOf(http, signal)
@@ -14,7 +13,7 @@ export async function checkHttp({ http, status }: { http: string; status: number
   }
 }
 
-// Not fetch: it keeps connections open, and one that was opened before the move still leads to the old side.
+// `fetch` is not used, because it reuses connections, and a connection from before the DNS change still leads to the old site.
 function statusOf(url: string, signal: AbortSignal): Promise<number> {
   const get = url.startsWith('https:') ? getSecure : getPlain
   return new Promise((resolve, reject) => {

@@ -1,4 +1,4 @@
-/** Whether the service behind a failover group works for its users: checks by HTTP and by SQL, each within a bound time. */
+/** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
 import { HoldfastError } from '../../core/errors.ts'
@@ -16,15 +16,20 @@ export interface CheckResult extends Verdict {
 }
 
 export interface CheckOptions {
-  /** Where SQL checks are asked: the side that should be primary. Needed only where there is one. */
+  /** Connection string of the site that should be the primary. Required only for SQL checks. */
   connection?: string
-  /** For one look; 10 s by default. */
+  /** Timeout of one attempt. Default: 10 s. */
   timeoutMs?: number
-  /** A check that is not well is looked at again for so long; 0, a single look, by default. */
+  /** How long a failing check is retried. Default: 0, which means a single attempt. */
   settleMs?: number
 }
 
-/** Runs all of them at once. A check that is not well is a result; only a cancelled run throws. */
+/**
+ * Runs the checks concurrently and returns one result per check. A failed check does not throw.
+ *
+ * @throws CANCELLED if `signal` aborts.
+ * @throws CONFIG_INVALID if there is a SQL check and no `connection`.
+ */
 export async function runChecks(checks: CheckConfig[], options: CheckOptions, signal: AbortSignal): Promise<CheckResult[]> {
   return Promise.all(checks.map((check) => runCheck(check, options, signal)))
 }
@@ -54,7 +59,7 @@ function needed(connection: string | undefined, sql: string): string {
   throw new HoldfastError('CONFIG_INVALID', `Cannot run the check ${sql}: it has no database`, { object: 'checks' })
 }
 
-/** Names stand in histories and reports: what a URL carries as password or query does not. */
+/** Strips credentials and the query string, because check names appear in workflow histories and reports. */
 function withoutSecrets(url: string): string {
   const { origin, pathname } = new URL(url)
   return `${origin}${pathname}`

@@ -1,8 +1,8 @@
-/** A check by SQL: one row with one boolean. It looks and changes nothing: its session is read only. */
 import { messageOf } from '../../core/errors.ts'
 import { askUserSql } from '../../drivers/postgres-common/user-sql.ts'
 import type { Verdict } from './index.ts'
 
+/** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
 export async function checkSql({ sql }: { sql: string }, connection: string, signal: AbortSignal, timeoutMs: number): Promise<Verdict> {
   try {
     return judge(await askUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' }))

@@ -1,4 +1,7 @@
-/** What a server believes its archive has: it sends every segment without a `.done` file once it takes writes. */
+/**
+ * Reads and updates `pg_wal/archive_status`, and builds the site's own archive command. A primary archives every finished segment that has
+ * no `.done` file.
+ */
 import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
@@ -6,11 +9,11 @@ import { ifMissing } from '../../storage/missing.ts'
 import type { ArchivePush } from './drain.ts'
 import { type Site, siteUser } from './site.ts'
 
-/** A segment, also one that a promotion cut short, or the history of a timeline. */
+/** Matches a segment, a partial segment from a promotion, or a timeline history file. */
 const ARCHIVED = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/
 const statusFolder = (walDir: string): string => join(walDir, 'archive_status')
 
-/** Files that the server has finished and not archived yet. Throws where the folder cannot be read. */
+/** Lists the files that are ready and not archived yet, sorted by name. Throws if the directory cannot be read. */
 export async function waitingIn(walDir: string): Promise<string[]> {
   const names = await readdir(statusFolder(walDir))
   return names
@@ -20,17 +23,19 @@ export async function waitingIn(walDir: string): Promise<string[]> {
 }
 
 export interface Inherited {
-  /** The data directory; not running. */
+  /** The data directory. Its server must be stopped. */
   dir: string
-  /** The same site's data directory as it was before it was rebuilt: what waited there goes on waiting. */
+  /** The site's data directory from before the rebuild. Files that were unarchived there stay unarchived. */
   before: string | undefined
-  /** The primary's timeline: its segments come by the stream, which marks them. */
+  /** The primary's timeline. Its segments arrive by streaming replication, which sets their status. */
   timeline: number
 }
 
 /**
- * Marks the segments of earlier timelines as archived. pg_rewind leaves them without a mark, the last one with other
- * content than the archive has: once promoted, the server would send that one for ever, and nothing after it.
+ * Marks the segments of earlier timelines as archived.
+ *
+ * pg_rewind leaves them without a status file, and the last segment differs from its archived version. After a promotion the server would
+ * retry that segment forever and archive nothing else.
  */
 export async function settleInherited({ dir, before, timeline }: Inherited): Promise<void> {
   const walDir = join(dir, 'pg_wal')
@@ -57,7 +62,7 @@ export async function markArchived(walDir: string, name: string): Promise<void> 
   await chown(`${status}.done`, uid, gid)
 }
 
-/** Of a server that need not run. */
+/** Reads a setting with `postgres -C`. The server does not have to be running. */
 export async function settingOf(site: Site, name: string): Promise<string> {
   const config = site.configDir ? ['-c', `config_file=${join(site.configDir, 'postgresql.conf')}`] : []
   const args = ['-D', site.dataDir, ...config, '-C', name]
@@ -65,7 +70,7 @@ export async function settingOf(site: Site, name: string): Promise<string> {
   return stdout.trim()
 }
 
-/** What the site's own `archive_command` would do; undefined where it archives nothing by a command. */
+/** Returns a function that builds the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
 export async function ownArchivePush(site: Site): Promise<ArchivePush | undefined> {
   if ((await settingOf(site, 'archive_mode')) === 'off') return undefined
   const template = await settingOf(site, 'archive_command')
@@ -73,13 +78,14 @@ export async function ownArchivePush(site: Site): Promise<ArchivePush | undefine
   return ({ name, path, pgPath }) => ({
     program: 'sh',
     args: ['-c', expand(template, { p: path, f: name })],
-    // As for the server, which runs it there. pgBackRest looks for the control file, which a fence has moved aside.
+    // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the control file, which
+    // fencing renames.
     cwd: site.dataDir,
     env: { PGBACKREST_PG1_PATH: pgPath },
   })
 }
 
-/** As PostgreSQL fills in a command of its configuration. */
+/** Expands placeholders such as `%p`, `%f` and `%%` in the same way as PostgreSQL. */
 export function expand(template: string, values: Record<string, string>): string {
   return template.replace(/%(.)/g, (whole, letter: string) => (letter === '%' ? '%' : (values[letter] ?? whole)))
 }

@@ -1,4 +1,3 @@
-/** Whether a site's WAL reaches its archive: asked before anything depends on it. */
 import type { Finding } from '../../drivers/driver.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { type Site, withSite } from './site.ts'
@@ -6,14 +5,14 @@ import { type Site, withSite } from './site.ts'
 interface Archiver {
   mode: string
   configured: boolean
-  /** A standby with archive_mode = on sends nothing: what it says is of its time as a primary. */
+  /** False for a standby with `archive_mode = on`. It archives nothing, and its statistics date from its time as a primary. */
   sends: boolean
   failing: boolean
   failedWal: string | null
   failedAt: Date | null
   count: number
   seconds: number
-  /** The refused segment is of a timeline that the server has left. */
+  /** True if the failing segment belongs to an earlier timeline. */
   old: boolean
 }
 
@@ -29,7 +28,7 @@ const ARCHIVER = `
     select count(*)::int as count, coalesce(extract(epoch from clock_timestamp() - min(modification)), 0)::int as seconds
     from pg_ls_archive_statusdir() where name like '%.ready') as waiting`
 
-/** A busy server always has a segment on its way; one that waits for longer says that the archiver is behind. */
+/** A busy server always has a segment waiting. The archiver counts as behind only if a segment has waited longer than this. */
 const BEHIND_SECONDS = 60
 
 export function archiverOf(site: Site): Promise<Finding> {

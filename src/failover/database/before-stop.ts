@@ -1,16 +1,21 @@
-/** What a stop would do with nobody served, done before it: a checkpoint, the backlog of the archive and that of the standby. */
+/** Shortens the downtime of a planned switchover by doing the slow parts of a shutdown while the primary still serves clients. */
 import { join } from 'node:path'
 import { happens } from '../../process/wait.ts'
 import { waitingIn } from './archive-status.ts'
 import { type Site, withSite } from './site.ts'
 
-/** The segment that was finished last is on its way: a busy server always has one. */
+/** A busy server always has its latest finished segment waiting to be archived. */
 const ON_ITS_WAY = 1
 
 const BEHIND = `select from pg_stat_replication r join pg_replication_slots s on s.active_pid = r.pid
   where s.slot_name = $1 and r.replay_lsn < $2::pg_lsn`
 
-/** Gives how many segments still wait for the archive after `timeoutMs`: they are sent after the switch. */
+/**
+ * Waits for the archiver to catch up, runs a checkpoint and waits for the standby to replay it. Each wait ends without an error after
+ * `timeoutMs`.
+ *
+ * @returns The number of files that are still unarchived. They are archived after the switchover.
+ */
 export async function prepareStop(site: Site, timeoutMs: number): Promise<{ waiting: number }> {
   const waiting = async () => (await waitingIn(join(site.dataDir, 'pg_wal'))).length
   const sent = async () => (await waiting()) <= ON_ITS_WAY

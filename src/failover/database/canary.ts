@@ -1,4 +1,4 @@
-/** The canary: rows that say when a write was last known to be good, and in which epoch. */
+/** Writes and reads test rows in `holdfast.canary`, which record the time and fencing epoch of successful writes. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { type Site, withSite } from './site.ts'
@@ -17,7 +17,12 @@ interface Note {
   note: string
 }
 
-/** Writes one row, making the table where it is missing; resolves once it is committed, with the row and its position. */
+/**
+ * Commits one row without waiting for a synchronous standby, and creates the table if it is missing.
+ *
+ * @returns The row, and the WAL position after the commit.
+ * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
+ */
 export async function writeCanary(site: Site, note: Note): Promise<Canary & { lsn: string }> {
   return withSite(site, async (client) => {
     await prepare(client)
@@ -30,8 +35,9 @@ export async function writeCanary(site: Site, note: Note): Promise<Canary & { ls
 }
 
 /**
- * The same with the commit that the server asks of every client: what this one waits for, all of them wait for. Throws
- * CHECK_FAILED where it does not end in time; the session is ended then, and the row may be there.
+ * Commits one row with the server's default `synchronous_commit`, so that it waits for the same standbys as any client.
+ *
+ * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
  */
 export async function writeAsClients(site: Site, note: Note, timeoutMs = 10_000): Promise<Canary> {
   return withSite(site, async (client) => {
@@ -47,13 +53,16 @@ export async function writeAsClients(site: Site, note: Note, timeoutMs = 10_000)
   })
 }
 
-/** The table is there afterwards. Acknowledged once on this site's disk: after a failover no standby may be there to wait for. */
+/** Creates the table if it is missing. Sets `synchronous_commit = local`, because there may be no standby after a failover. */
 async function prepare(client: Client): Promise<void> {
   await client.query('set synchronous_commit = local')
   if (!(await isThere(client))) await client.query(CREATE)
 }
 
-/** Plain: nothing of the table's owner runs when a row comes in or is read. Types of users begin with the number 16384. */
+/**
+ * `plain` is true if the owner is trusted, or if reading and inserting rows cannot run the owner's code. OIDs of user-defined types start
+ * at 16384.
+ */
 const LOOK = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
     and not exists (select from pg_trigger t where t.tgrelid = c.oid) and not exists (select from pg_rewrite r where r.ev_class = c.oid)
@@ -63,7 +72,11 @@ const LOOK = `select o.rolname as owner, o.rolsuper or o.rolname = current_user 
   from pg_class c join pg_namespace n on n.oid = c.relnamespace join pg_roles o on o.oid = c.relowner
   where n.nspname = 'holdfast' and c.relname = 'canary'`
 
-/** Throws SOURCE_UNFIT where the owner of the database has put a table of their own there, with code that would run as this role. */
+/**
+ * Returns true if the table exists.
+ * @throws SOURCE_UNFIT if another role, such as the database owner, owns the table and has attached code that would run with this role's
+ *   privileges.
+ */
 async function isThere(client: Client): Promise<boolean> {
   const { rows } = await client.query<{ owner: string; plain: boolean }>(LOOK)
   if (!rows[0] || rows[0].plain) return rows[0] !== undefined
@@ -78,7 +91,7 @@ async function isThere(client: Client): Promise<boolean> {
 }
 
 async function insert(client: Client, { epoch, note }: Note): Promise<Canary> {
-  // Locked before it is looked at: nobody adds a trigger in between.
+  // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
   await client.query('begin; lock table holdfast.canary in row exclusive mode')
   await isThere(client)
   const {
@@ -105,7 +118,7 @@ async function endWaiting(site: Site, pid: number, timeoutMs: number): Promise<H
   })
 }
 
-/** The newest row, or undefined where there is none; readable on a standby too. */
+/** Returns the newest row, or undefined if there is none. Also works on a standby. */
 export async function readCanary(site: Site): Promise<Canary | undefined> {
   return withSite(site, async (client) => {
     if (!(await isThere(client))) return undefined
@@ -118,7 +131,9 @@ export async function readCanary(site: Site): Promise<Canary | undefined> {
   })
 }
 
-/** Whether this very row has arrived: the newest one may be older, of a side whose clock is ahead. */
+/**
+ * Returns true if the site has exactly this row. Comparing with the newest row is unreliable, because the clocks of the sites may differ.
+ */
 export async function hasCanary(site: Site, { at, epoch, note }: Canary): Promise<boolean> {
   return withSite(site, async (client) => {
     if (!(await isThere(client))) return false

@@ -1,4 +1,4 @@
-/** What pg_controldata says of a data directory, also of a pinned one, whose control file has another name. */
+/** Reads the control file of a site with pg_controldata, even if fencing has renamed the file to block starts. */
 import { chown, copyFile, mkdir, mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -8,10 +8,10 @@ import { pathExists } from '../../storage/missing.ts'
 import type { Site } from './site.ts'
 
 export interface ControlData {
-  /** `shut down`, `in production`, `in archive recovery`, … */
+  /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */
   state: string
   systemId: string
-  /** Where the latest checkpoint record begins: after a clean stop, the last record there is. */
+  /** Start of the latest checkpoint record. After a clean shutdown it is the last record in the WAL. */
   checkpointLsn: string
   redoLsn: string
   timeline: number
@@ -19,19 +19,22 @@ export interface ControlData {
   /** Position that a standby must reach to be consistent; `0/0` on a primary. */
   minRecoveryLsn: string
   minRecoveryTimeline: number
-  /** Every line, by its label. */
+  /** All values by label. */
   raw: Record<string, string>
 }
 
 export const controlFile = (site: { dataDir: string }): string => join(site.dataDir, 'global', 'pg_control')
 export const pinnedFile = (site: { dataDir: string }): string => `${controlFile(site)}.fenced`
 
-/** True where a start is refused because the control file was moved aside. */
+/** Returns true if fencing has renamed the control file, so that the server cannot start. */
 export async function isPinned(site: { dataDir: string }): Promise<boolean> {
   return !(await pathExists(controlFile(site))) && (await pathExists(pinnedFile(site)))
 }
 
-/** The lines of pg_controldata, run in the C locale. Throws INTEGRITY where one that matters is missing. */
+/**
+ * Parses the output of pg_controldata in the C locale.
+ * @throws INTEGRITY if a required line is missing.
+ */
 export function parseControlData(text: string): ControlData {
   const raw: Record<string, string> = {}
   for (const line of text.split('\n')) {
@@ -60,7 +63,10 @@ export function parseControlData(text: string): ControlData {
   }
 }
 
-/** Throws NOT_FOUND where the data directory has no control file at all. */
+/**
+ * Runs pg_controldata for the site.
+ * @throws NOT_FOUND if the data directory has no control file under either name.
+ */
 export async function readControlData(site: Site): Promise<ControlData> {
   return withControlView(site, async (dir) => {
     const { stdout } = await run(
@@ -72,8 +78,10 @@ export async function readControlData(site: Site): Promise<ControlData> {
 }
 
 /**
- * Gives a folder in which `global/pg_control` has its name: the data directory, or a temporary view of a pinned one, for
- * programs that look nowhere else.
+ * Calls `use` with a directory that contains `global/pg_control`, for programs that require this path. It is the data directory, or a
+ * temporary directory with a copy if fencing has renamed the file.
+ *
+ * @throws NOT_FOUND if the data directory has no control file under either name.
  */
 export async function withControlView<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
   if (await pathExists(controlFile(site))) return use(site.dataDir)
@@ -87,7 +95,7 @@ export async function withControlView<T>(site: { dataDir: string }, use: (dir: s
   try {
     await mkdir(join(view, 'global'))
     await copyFile(pinnedFile(site), controlFile({ dataDir: view }))
-    // Those programs run as the cluster's owner.
+    // The programs that read the copy run as the owner of the cluster.
     const { uid, gid } = await stat(site.dataDir)
     if (process.getuid?.() === 0)
       for (const path of [view, join(view, 'global'), controlFile({ dataDir: view })]) await chown(path, uid, gid)

@@ -1,9 +1,8 @@
-/** Room beside a data directory, looked at before anything is copied. */
 import { statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 
-/** Throws SPACE_SHORT unless so many bytes are free in the folder that holds `dataDir`. */
+/** Throws SPACE_SHORT if the parent directory of `dataDir` has less than `needed` bytes free. */
 export async function requireFree(dataDir: string, needed: number, what: string): Promise<void> {
   const folder = dirname(dataDir)
   const disk = await statfs(folder)

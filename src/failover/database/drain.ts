@@ -1,4 +1,4 @@
-/** Between fence and promotion: what only the old side has goes into the archive, and the standby replays all there is. */
+/** Preserves the last WAL of the old primary: archives the remaining segments and waits for the standby to replay them. */
 import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -13,34 +13,41 @@ import { pidsOf, type Site, siteUser, withSite } from './site.ts'
 import { assembleForward, segmentBytesOf } from './wal-files.ts'
 import { parseLsn } from './wal-position.ts'
 
-/** One file of pg_wal for the archive command. */
+/** A file in pg_wal to be archived. */
 export interface WalFile {
   name: string
   path: string
-  /** A folder with the cluster's `global/pg_control`, for programs that look at it: the data directory may be pinned. */
+  /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
   pgPath: string
 }
 
-/** How the site's archive takes a file: as `archive_command` would, with an absolute path, by the same OS user unless it names one. */
+/**
+ * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
+ * system user unless it names another.
+ */
 export type ArchivePush = (file: WalFile) => Command
 
 export interface Drained {
-  /** False where the old side's pg_wal cannot be read: `why` says how. Then only the archive and the stream are known. */
+  /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */
   reachable: boolean
   why?: string
-  /** Pushed now, oldest first. */
+  /** Files that this call archived, oldest first. */
   segments: string[]
-  /** The last, half-filled segment, under its own name. An abort that lets the old side go on has to remove it from the archive first. */
+  /**
+   * The last, partly filled segment, which is archived under its normal name. It must be removed from the archive before an abort lets the
+   * old primary continue.
+   */
   partial?: string
-  /** Where the last record of the old side begins: a standby that replayed past it has lost nothing. */
+  /** Start of the old primary's last WAL record. A standby that has replayed past it has lost no data. */
   lastRecord?: string
   timeline?: number
 }
 
+/** Options of `drainArchive`. */
 export interface DrainOptions {
   /**
-   * The promoted side has the log to its end, and so the half-filled last segment under its own timeline. Pushed as well, it would
-   * look as if the old side had gone on: the latest state would be on two timelines.
+   * True if the promoted site has received all WAL, and so has the partly filled last segment on its own timeline. That segment is then
+   * skipped. Archiving it would make the old timeline appear to continue, and the latest state would be ambiguous.
    */
   arrived?: boolean | undefined
 }
@@ -48,8 +55,10 @@ export interface DrainOptions {
 const SEGMENT = /^[0-9A-F]{24}$/
 
 /**
- * Pushes what the archive does not have yet: whatever waits in archive_status, then the log from the last checkpoint to
- * its end. Throws what the archive command throws; may be called again.
+ * Archives the remaining WAL of a stopped site: first the files that are marked ready, then the segments from the last checkpoint to the
+ * end. Safe to retry. Errors of the archive command are rethrown.
+ *
+ * @throws FENCE_UNPROVEN if the site is still running.
  */
 export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<Drained> {
   const pids = await pidsOf(site)
@@ -71,17 +80,17 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
   }
 }
 
-/** Pushes the finished segments that the site had not archived when it was stopped; nothing that is half-filled. Gives their names. */
+/** Archives the finished files that a stopped site had not archived yet, and returns their names. Skips the partly filled last segment. */
 export async function pushWaiting(site: Site, push: ArchivePush): Promise<string[]> {
   const names = await waitingIn(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   await pushAll(site, names, push)
   return names
 }
 
-/** After so many refusals it is the archive that fails, not a segment. */
+/** After this many failures, the archive is assumed to be at fault rather than single files. */
 const REFUSALS = 3
 
-/** One that is refused keeps back none of the others; then the first refusal is thrown. */
+/** Archives the files in order. Continues after a rejected file, and throws the first error at the end. */
 async function pushAll(site: Site, names: string[], push: ArchivePush): Promise<void> {
   const walDir = join(site.dataDir, 'pg_wal')
   const refused: unknown[] = []
@@ -118,13 +127,16 @@ async function remaining(site: Site, walDir: string, links: string): Promise<Rem
   const written = (await readdir(links)).sort()
   const lastRecord = await lastRecordIn(site, links, written, control)
   const unsent = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
-  // Histories sort after segments of their timeline, and a standby asks for them first.
+  // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
   const names = [...ready.filter((name) => !SEGMENT.test(name)), ...ready.filter((name) => SEGMENT.test(name)), ...unsent]
   const last = written.at(-1)
   return { names, timeline: control.timeline, lastRecord, ...(last && unsent.includes(last) ? { partial: last } : {}) }
 }
 
-/** pg_waldump exits 1 at every end of a log, naming the last record that it could read; but not at the end of a full segment. */
+/**
+ * Returns the LSN of the last record. At the end of the WAL, pg_waldump exits with 1 and names the last readable record. It does not if the
+ * WAL ends with a full segment, so the fallback reads the last line of its output.
+ */
 async function lastRecordIn(site: Site, folder: string, written: string[], control: ControlData): Promise<string> {
   const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
   const dump = (script: string, words: string[]) =>
@@ -145,8 +157,11 @@ export interface ReplayEnd {
 }
 
 /**
- * Resolves when the standby has replayed past `mustPass`, or, where the end is not known, when nothing has come for
- * `quietMs` (longer than the standby's wal_retrieve_retry_interval). Throws STANDBY_UNHEALTHY where the replay is paused.
+ * Waits until the standby has replayed past the LSN `mustPass`. Without `mustPass`, waits until no WAL has arrived or been replayed for
+ * `quietMs`, which must exceed the standby's `wal_retrieve_retry_interval`.
+ *
+ * @returns The last position, with `reached: false` after `timeoutMs` (default: 2 minutes).
+ * @throws STANDBY_UNHEALTHY if the site is not a standby or its replay is paused.
  */
 export async function awaitReplayEnd(
   standby: Site,
@@ -170,7 +185,7 @@ export async function awaitReplayEnd(
       signal: standby.signal,
     })
   } catch (error) {
-    // Past this moment it is the operator who says whether what did not arrive may be lost.
+    // After the timeout, the operator decides whether the missing WAL may be lost.
     if (last && error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return last
     throw error
   }

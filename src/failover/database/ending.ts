@@ -1,4 +1,3 @@
-/** A server that was told to stop: what still holds it, and whether that ends by itself. */
 import { readFile } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { happens } from '../../process/wait.ts'
@@ -9,12 +8,12 @@ import { pidsOf, type Site } from './site.ts'
 
 interface Left {
   pid: number
-  /** What it calls itself, like `postgres: east: archiver archiving 00000001…`. */
+  /** The process title, such as `postgres: east: archiver archiving 00000001…`. */
   title: string
 }
 
 const ARCHIVER = /^postgres: (.*: )?archiver\b/
-/** Processes that end once their own work is done. Any other waits for a client or a standby, and so may wait for ever. */
+/** Processes that exit when their own work is done. All others wait for a client or a standby, possibly forever. */
 const OWN_WORK = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
 async function leftOf(site: Site): Promise<Left[]> {
@@ -29,10 +28,12 @@ export async function saysShutDown(site: Site): Promise<boolean> {
   return (await readControlData(site)).state === 'shut down'
 }
 
-/** A sender names the position that it has come to: one that stands still for so long waits for a standby that hangs. */
+/**
+ * The title of a WAL sender includes its position. If the title does not change for this long, the sender is waiting for a hung standby.
+ */
 const STILL_MS = 3_000
 
-/** Resolves when nothing is left, when what is left waits for somebody else, and after `timeoutMs` at the latest. */
+/** Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or `timeoutMs` has passed. */
 export async function awaitOwnEnd(site: Site, timeoutMs: number): Promise<void> {
   let seen = ''
   let since = Date.now()
@@ -48,8 +49,10 @@ export async function awaitOwnEnd(site: Site, timeoutMs: number): Promise<void> 
 }
 
 /**
- * After its last checkpoint a server still sends all that waits for the archive, with nobody served. It is told to end after
- * the segment that it is at: the rest is drained once the other side serves. Not where Holdfast could not drain it.
+ * Terminates the archiver after the shutdown checkpoint, in the background until `end` is called.
+ *
+ * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and the rest
+ * is drained once the other site serves clients. Does nothing if the site has no `archive_command` for Holdfast to drain with.
  */
 export function releaseArchiver(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()

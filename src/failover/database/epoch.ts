@@ -1,8 +1,9 @@
 /**
- * The fencing epoch of a site: a number in a folder beside its data directory that only grows. Every effect that could
- * split the pair is one command that runs under the kernel's lock on that folder, after the epoch was read there. The
- * lock's holder is that command's own process, never the worker: a frozen worker holds nothing, and whoever raises the
- * epoch may kill the holder without killing a worker.
+ * The fencing epoch of a site: an increasing number, stored next to the data directory, that keeps stale runs from changing the site.
+ *
+ * Every action that could cause a split brain is a single command, which takes a file lock and then checks the epoch. The command's own
+ * process holds the lock, never the worker. A suspended worker therefore holds no lock, and raising the epoch can kill the lock holder
+ * without killing a worker.
  */
 import { chmod, mkdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -13,7 +14,7 @@ import { syncFolder, writeSynced } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { killHolders } from './lock-holders.ts'
 
-/** All that the epoch needs to know of a site. */
+/** The fields of a site that the epoch functions need. */
 export interface EpochSite {
   name: string
   dataDir: string
@@ -26,7 +27,7 @@ const epochFile = (site: { dataDir: string }) => join(epochFolder(site), 'epoch'
 
 const BUSY = 75
 const STALE = 76
-/** Distinguishes the guard's own refusals from a command that ends with the same number. */
+/** Prefix on stderr that distinguishes a refusal by the guard script from a command with the same exit code. */
 const MARK = 'holdfast-epoch:'
 
 // The lock is on descriptor 9, opened for reading so that any user may take it.
@@ -36,11 +37,11 @@ flock -x -w "$wait" 9 || { echo "${MARK} busy" >&2; exit ${BUSY}; }
 now=$(cat "$folder/epoch" 2>/dev/null || echo 0)`
 const CHECKED = `${PREAMBLE}
 [ "$now" = "$epoch" ] || { echo "${MARK} is $now" >&2; exit ${STALE}; }`
-// The command becomes the holder itself: the lock is held exactly as long as it can act.
+// With `exec`, the command inherits the lock and holds it exactly as long as it runs.
 const GUARD = `${CHECKED}
 exec "$@"`
-// A server that inherited the descriptor would hold the lock for ever, so the shell holds it, and a TERM (the worker
-// died) does not end the shell before the command.
+// A server that inherited the descriptor would hold the lock forever, so the shell holds it instead. The shell traps the SIGTERM that
+// follows the death of the worker, so that it does not exit before the command.
 const GUARD_START = `${CHECKED}
 trap : TERM
 "$@" 9<&-`
@@ -49,7 +50,7 @@ const RAISE = `${PREAMBLE}
 [ "$now" = "$epoch" ] && exit 0
 printf '%s\\n' "$epoch" >"$folder/epoch.new" && sync "$folder/epoch.new" && mv "$folder/epoch.new" "$folder/epoch" && sync "$folder"`
 
-/** 0 where no run ever had the pair. */
+/** Returns the site's epoch, or 0 if no run has set it yet. */
 export async function readEpoch(site: { dataDir: string }): Promise<number> {
   const text = await readFile(epochFile(site), 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return '0'
@@ -64,22 +65,24 @@ export async function readEpoch(site: { dataDir: string }): Promise<number> {
   return epoch
 }
 
-/** Refuses early where a newer run owns the pair; the guard asks again, under the lock. */
+/** Throws EPOCH_STALE if the site has another epoch. This check takes no lock, and `runUnderEpoch` repeats it under the lock. */
 export async function assertEpoch(site: EpochSite, epoch: number): Promise<void> {
   const now = await readEpoch(site)
   if (now !== epoch) throw stale(site, epoch, now)
 }
 
 export interface GuardOptions extends RunOptions {
-  /** How long it waits for the lock. */
+  /** How long to wait for the lock. Default: 10 s. */
   waitMs?: number
   /** True for a command that leaves a server running: the server must not inherit the lock. */
   leavesServer?: boolean
 }
 
 /**
- * Runs one command while the site's lock is held and only if the site's epoch is exactly this one. Throws EPOCH_STALE,
- * BUSY where somebody else holds the lock for longer than `waitMs`, and what `run` throws.
+ * Runs a command under the site's lock, and only if the site's epoch equals `epoch`. Errors of the command are thrown as by `run`.
+ *
+ * @throws EPOCH_STALE if the site has another epoch.
+ * @throws BUSY if another process holds the lock for longer than `waitMs`.
  */
 export async function underEpoch(site: EpochSite, epoch: number, command: Command, options: GuardOptions = {}): Promise<RunResult> {
   await prepare(site)
@@ -97,7 +100,7 @@ export async function underEpoch(site: EpochSite, epoch: number, command: Comman
   }
 }
 
-/** The message as if the command had run without its guard, which would fill the line. */
+/** Replaces the long guard script in an error message with the wrapped command. */
 function unwrapped(error: unknown, guarded: Command, command: Command): unknown {
   if (!(error instanceof HoldfastError) || !error.message.includes(describe(guarded))) return error
   const { code, next, details, retryable } = error
@@ -116,8 +119,10 @@ export interface Raised {
 }
 
 /**
- * Raises the epoch, never lowers it: EPOCH_STALE where it is higher already. Waits for the lock, and after `patienceMs`
- * kills whoever holds it. When this resolves, nothing of an older epoch can begin any more.
+ * Raises the site's epoch to `to`. Waits `patienceMs` for the lock and then kills its holders. Afterwards no command of an older epoch can
+ * start.
+ *
+ * @throws EPOCH_STALE if the epoch is already higher.
  */
 export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 }: { patienceMs?: number } = {}): Promise<Raised> {
   await prepare(site)
@@ -171,12 +176,12 @@ async function prepare(site: EpochSite): Promise<void> {
   })
   await mkdir(epochFolder(site), { recursive: true })
   await writeFile(lockFile(site), '', { flag: 'a' })
-  // The database's own user takes the lock as well, whatever the worker's umask.
+  // The database user also takes the lock, so the permissions must not depend on the worker's umask.
   await chmod(epochFolder(site), 0o755)
   await chmod(lockFile(site), 0o644)
 }
 
-/** Writes a small file beside the epoch so that it survives a crash of the machine. */
+/** Durably writes a small file in the epoch directory. */
 export async function writeBeside(site: EpochSite, name: string, text: string): Promise<void> {
   await prepare(site)
   await writeSynced(join(epochFolder(site), name), text, 0o644)

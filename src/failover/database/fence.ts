@@ -1,6 +1,8 @@
 /**
- * The fence: nothing runs on the site's data any more and no start succeeds, each shown and not assumed. Mask, stop,
- * prove, pin, prove the pin. A client's failing write is no proof and is not used as one.
+ * Fences a site: stops PostgreSQL, blocks every restart, and verifies both.
+ *
+ * The steps are: raise the epoch, mask the service, stop the server, verify the stop, rename the control file, and verify that a start
+ * fails. A failing client write is not accepted as evidence.
  */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -17,11 +19,11 @@ import { knock, openWitnesses, type Witnesses } from './witnesses.ts'
 
 export interface FenceOptions {
   epoch: number
-  /** Planned: only a clean stop will do. Unplanned: what does not stop is killed. */
+  /** `planned` requires a clean shutdown. `unplanned` kills processes that do not stop. */
   mode: 'planned' | 'unplanned'
-  /** How long a clean stop may take. */
+  /** Timeout of the clean shutdown. */
   timeoutMs: number
-  /** On an operator's word only: prepared transactions are rolled back before the stop. */
+  /** If true, rolls back prepared transactions before the stop. Set only at an operator's request. */
   rollbackPrepared?: boolean
   onStep?(name: string): void
 }
@@ -42,23 +44,25 @@ export interface FenceReport {
   killed: number[]
   cleanShutdown: boolean
   controlState: string
-  /** Where the latest checkpoint record begins; after a clean stop a standby must have replayed past it. */
+  /** Start of the latest checkpoint record. After a clean shutdown, the standby must replay past it. */
   lsn: string
   timeline: number
   systemId: string
-  /** Undefined where the site answered nobody before the stop. */
+  /** Undefined if the site could not be queried before the stop. */
   preparedTransactions: string[] | undefined
   pinned: true
-  /** What the supervisor's own start said. */
+  /** Result of the test start through the supervisor. */
   startRefused: { exitCode: number; message: string }
 }
 
-/** Every exit code: what the start says is judged here. */
+/** Accepts every exit code, because the caller evaluates the result. */
 const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
 
 /**
- * Fences the site or throws: FENCE_UNPROVEN (an operator decides), EPOCH_STALE (a newer run owns the pair). May be called
- * again on a fenced or half-fenced site: it proves everything again.
+ * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
+ *
+ * @throws FENCE_UNPROVEN if the fence cannot be verified. An operator must then decide how to continue.
+ * @throws EPOCH_STALE if a newer run owns the failover group.
  */
 export async function fence(site: Site, options: FenceOptions): Promise<FenceReport> {
   const { epoch, mode } = options
@@ -113,7 +117,7 @@ export async function fence(site: Site, options: FenceOptions): Promise<FenceRep
       () => proveRefusal(site, epoch),
       ({ exitCode, message }) => `start exits ${exitCode}: ${message}`,
     )
-    // A promotion of long ago is settled: whoever takes this back must not take it for one that may still happen.
+    // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
     await removeIntents(site, epoch)
     const control = await readControlData(site)
     if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw unclean(site, control)
@@ -138,7 +142,7 @@ export async function fence(site: Site, options: FenceOptions): Promise<FenceRep
   }
 }
 
-/** A command of the site's supervisor, under the epoch. */
+/** Runs one of the site's supervisor commands under the epoch lock. */
 export async function supervise(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
   const command: Command = { program, args }
@@ -158,7 +162,10 @@ async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Prom
   return gids.length
 }
 
-/** Throws FENCE_UNPROVEN unless nothing of the server lives; then removes what a killed server left behind. */
+/**
+ * Throws FENCE_UNPROVEN if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
+ * left behind.
+ */
 async function prove(site: Site, witnesses: Witnesses, segment: Segment | undefined): Promise<string[]> {
   const pids = await pidsOf(site)
   if (pids.length > 0) throw unproven(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
@@ -168,15 +175,17 @@ async function prove(site: Site, witnesses: Witnesses, segment: Segment | undefi
   if (answer !== 'refused') throw unproven(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
   const survivors = await witnesses.survivors(5_000)
   if (survivors.length > 0) throw unproven(site, `${survivors.join(' and ')} did not end`)
-  // A pid that nobody collects looks alive to pg_ctl and to postgres: only now is the file known to be stale.
+  // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
   await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
   if (segment) await removeSegment(segment)
   return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'connections opened before are dead']
 }
 
 /**
- * A server starts by entering its data directory and reads the control file after that: whoever read it before the pin
- * is seen by a look after the pin, even if a supervisor had begun a start just before the mask.
+ * Blocks starts and then checks for processes again.
+ *
+ * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
+ * before the rename, even if the supervisor began a start just before the mask.
  */
 async function pinAndLookAgain(site: Site, { epoch, mode }: FenceOptions, stopped: Stopped): Promise<void> {
   await pin(site, epoch)
@@ -188,8 +197,8 @@ async function pinAndLookAgain(site: Site, { epoch, mode }: FenceOptions, stoppe
 }
 
 /**
- * Lets the supervisor start it without the mask, so that it is the pin that refuses, and masks it again. A worker that
- * dies in between leaves it unmasked and pinned, which no start survives; the next call masks it.
+ * Verifies that the missing control file alone prevents a start: unmasks the service, runs its start command and masks it again. If the
+ * worker dies in between, the site is unmasked but still cannot start, and the next call masks it.
  */
 async function proveRefusal(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
   await supervise(site, epoch, 'unmask')

@@ -1,4 +1,3 @@
-/** Exported rows as plain files in a folder, for where there is no repository at hand. */
 import { createWriteStream } from 'node:fs'
 import { mkdir, rename, stat } from 'node:fs/promises'
 import { basename, join } from 'node:path'
@@ -6,7 +5,10 @@ import { pipeline } from 'node:stream/promises'
 import { startChain } from '../../process/chain.ts'
 import type { RowSink } from './lost-rows.ts'
 
-/** Each file appears whole under its name, or not at all; one of an earlier try is replaced. */
+/**
+ * Returns a sink that writes plain files to a directory, for use without a repository. Each file appears atomically and replaces the file
+ * of an earlier attempt.
+ */
 export function folderSink(folder: string, signal?: AbortSignal): RowSink {
   return {
     async store({ part, stages }) {

@@ -1,4 +1,4 @@
-/** Where two sides of a pair parted. */
+/** Finds the WAL position at which the two sites of a failover group diverged. */
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -11,15 +11,18 @@ import { ifMissing } from '../../storage/missing.ts'
 import { readPosition, type Site, withSite } from './site.ts'
 import { forkPoint, historyName, parentOf, parseLsn } from './wal-position.ts'
 
-/** Where the two parted, on the old side's timeline: what the old side has after it exists there only. */
+/** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
 export interface Fork {
   timeline: number
   lsn: string
 }
 
 /**
- * The fork of a fenced site from the side that is primary now, from the latter's own history. Throws NOT_READY where the
- * two are on one timeline, TARGET_AMBIGUOUS where the old side was never on the way of the new one.
+ * Finds where a fenced site diverged from the current primary, using the primary's timeline history.
+ *
+ * @throws NOT_READY if `primary` is a standby, or both sites are on the same timeline.
+ * @throws TARGET_AMBIGUOUS if the sites have different clusters or unrelated timelines.
+ * @throws NOT_FOUND if the old site has no data.
  */
 export async function findFork(old: Site, primary: Site): Promise<Fork> {
   const folders = foldersOf(old.dataDir)
@@ -46,13 +49,19 @@ export async function findFork(old: Site, primary: Site): Promise<Fork> {
   })
 }
 
-/** Where a side that somebody promoted by hand left the way of the primary, which has gone on: from there on all of it is its own. */
+/**
+ * Handles a site that was promoted by hand while the primary kept running. Returns the position at which its timeline branched off the
+ * primary's history.
+ */
 async function leftAt(dataDir: string, timeline: number, passed: (timeline: number) => string): Promise<string | undefined> {
   const parent = parentOf(await readFile(join(dataDir, 'pg_wal', historyName(timeline)), 'utf8').catch(ifMissing('')))
   return parent && parseLsn(passed(parent.timeline)) >= parseLsn(parent.lsn) ? parent.lsn : undefined
 }
 
-/** The same; undefined where the old side's data is gone, of another branch, or a standby's on this one, and so can only be replaced. */
+/**
+ * Like `findDivergence`, but returns undefined if the site can only be recloned: its data is missing or unrelated, or it is a standby on
+ * the primary's timeline.
+ */
 export async function forkOrNone(old: Site, primary: Site): Promise<Fork | undefined> {
   const standby = await exists(signalOf(old.dataDir))
   const none = ['TARGET_AMBIGUOUS', 'NOT_FOUND', ...(standby ? ['NOT_READY'] : [])]
@@ -62,10 +71,10 @@ export async function forkOrNone(old: Site, primary: Site): Promise<Fork | undef
   })
 }
 
-/** A cluster that a package has made on a new host is on timeline 1 as well, and has nothing in common. */
+/** Compares the system identifiers. A cluster that a package created on a new host is also on timeline 1, but is unrelated. */
 async function requireSameSystem(client: Client, old: Site, primary: Site): Promise<void> {
   const { systemId } = await readControlData(old).catch((error: unknown) => {
-    // What a rebuild has taken away is told by its note.
+    // A rebuild may have moved the data away. The timeline then comes from the record of the old data directory.
     if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return { systemId: undefined }
     throw error
   })
@@ -77,14 +86,17 @@ async function requireSameSystem(client: Client, old: Site, primary: Site): Prom
   })
 }
 
-/** The first timeline has none. */
+/** Reads the history file of a timeline from the server. Timeline 1 has none. */
 async function historyOf(client: Client, timeline: number): Promise<string> {
   if (timeline === 1) return ''
   const { rows } = await client.query<{ history: string }>('select pg_read_file($1) as history', [join('pg_wal', historyName(timeline))])
   return rows[0]?.history ?? ''
 }
 
-/** False where the two are on one timeline. Throws SOURCE_UNREACHABLE where the primary does not say. */
+/**
+ * Returns true if the site has diverged from the primary, and false if both are on the same timeline.
+ * @throws SOURCE_UNREACHABLE if the primary does not answer.
+ */
 export async function isApart(site: Site, primary: Site): Promise<boolean> {
   return findFork(site, primary).then(
     () => true,
@@ -96,7 +108,10 @@ export async function isApart(site: Site, primary: Site): Promise<boolean> {
   )
 }
 
-/** The control file learns of a new timeline with the first checkpoint only; the history file is there before. */
+/**
+ * Returns the site's newest timeline. After a promotion the history file exists immediately, but the control file is updated only by the
+ * first checkpoint.
+ */
 async function lastTimeline(site: Site): Promise<number> {
   const control = await readControlData(site)
   const names = await readdir(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))

@@ -1,6 +1,6 @@
-/** What a role that is no superuser must be allowed for pg_rewind to read from the server. */
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 
+/** The functions that pg_rewind calls on the source server. */
 const FUNCTIONS = [
   'pg_ls_dir(text, boolean, boolean)',
   'pg_stat_file(text, boolean)',
@@ -12,8 +12,10 @@ const QUESTION = `select f.name from unnest($2::text[]) as f(name)
   where not has_function_privilege($1::name, ('pg_catalog.' || f.name)::regprocedure, 'execute')`
 
 /**
- * The missing grants as statements, ready to be run by a superuser in the session's database: grants on functions are per
- * database, and one that pg_rewind connects to is enough. None for a superuser. Of the session's own role by default.
+ * Returns the GRANT statements that `role` (default: the current user) still needs for pg_rewind. The list is empty for a superuser.
+ *
+ * Function grants are per database. A superuser must run the statements in the session's database, and pg_rewind must connect to that
+ * database.
  */
 export async function rewindGrants(client: Client, role?: string): Promise<string[]> {
   const name = role ?? ((await client.query<{ name: string }>('select current_user as name')).rows[0]?.name as string)

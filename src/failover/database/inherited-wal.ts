@@ -1,4 +1,3 @@
-/** WAL that the dead primary had sent to its standby and not to the archive: only the promoted side still has it. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -10,12 +9,18 @@ import { readPosition, type Site, siteUser, withSite } from './site.ts'
 import { type ArchiveGet, holdsSegment, segmentBytesOf } from './wal-files.ts'
 import { parseLsn, segmentName, segmentStart } from './wal-position.ts'
 
-/** So many that are there end the search: pgBackRest sends several at once, and its worker may have died among them. */
+/**
+ * The search stops after finding this many archived segments. One is not enough, because pgBackRest archives in parallel and a crash can
+ * leave gaps.
+ */
 const ENOUGH = 4
 
 /**
- * Archives what is missing right before the fork, without which no moment can be reached across the failover. A standby
- * marks all that it receives as archived, so the server itself never sends it. Gives the names, oldest first.
+ * Archives the segments that the promoted site received from the failed primary and that are missing from the archive. Without them,
+ * point-in-time recovery cannot cross the failover. The server never archives them, because a standby marks all received segments as
+ * archived.
+ *
+ * @returns The names of the segments, oldest first.
  */
 export async function archiveInherited(site: Site, archive: { push: ArchivePush; get: ArchiveGet }): Promise<string[]> {
   const walDir = join(site.dataDir, 'pg_wal')

@@ -1,4 +1,3 @@
-/** The kept copy of an old data directory, started only to be read: no network, no archive, no replication, no writes. */
 import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -11,15 +10,19 @@ import { asPrimary } from './rebuild-folders.ts'
 import { type Site, siteUser } from './site.ts'
 
 export interface Isolated {
-  /** libpq words of a superuser, without a secret. */
+  /** Returns a connection string for a superuser. It contains no secret. */
   connection(dbname: string): string
   query<T>(dbname: string, use: (client: Client) => Promise<T>): Promise<T>
 }
 
-/** Recovery of what a crash left may take as long as the log is. */
+/** Crash recovery can take hours if there is much WAL to replay. */
 const RECOVERY_MS = 6 * 3600_000
 
-/** Starts the copy, which recovers by itself, and stops it again whatever `use` does. Throws SOURCE_UNFIT where it does not recover. */
+/**
+ * Starts the copy of the old data directory read-only, without network, archiving or replication. Calls `use` after crash recovery and
+ * always stops the server afterwards.
+ * @throws SOURCE_UNFIT if the copy does not start.
+ */
 export async function withIsolated<T>(site: Site, dataDir: string, use: (instance: Isolated) => Promise<T>): Promise<T> {
   await stopInstance({ dataDir })
   await asPrimary({ dataDir })
@@ -55,12 +58,12 @@ async function readOnlySettings(site: Site): Promise<Record<string, string>> {
     restore_command: '',
     checkpoint_timeout: '1d',
     shared_buffers: '64MB',
-    // Prepared transactions and slots of the old side must fit, whatever the defaults are.
+    // The limits must be high enough for the old primary's prepared transactions and replication slots.
     max_prepared_transactions: raw['max_prepared_xacts setting'] ?? '0',
     wal_level: 'logical',
     max_replication_slots: '1000',
     max_wal_senders: '0',
-    // The copy may be rewound from, and for that its log and its hint bits are needed.
+    // The copy may be rewound later, and pg_rewind needs its WAL and WAL-logged hint bits.
     wal_keep_size: '1000GB',
     wal_log_hints: 'on',
     track_commit_timestamp: raw['track_commit_timestamp setting'] ?? 'off',
@@ -73,7 +76,7 @@ function unrecovered(cause: unknown): never {
   throw new HoldfastError('SOURCE_UNFIT', `Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
 }
 
-/** A role that sees every row; the group's own where it may. */
+/** Returns a superuser, which can read every row. Prefers the role `preferred`, and falls back to it if no superuser can log in. */
 async function superuser(connection: string, preferred: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ rolname: string }>(

@@ -1,4 +1,4 @@
-/** The old data directory as it was when it was fenced: copied aside first, and kept until its site streams again. */
+/** Keeps a copy of a fenced site's data directory during a rebuild, with a record of its divergence point and export status. */
 import { lstat, mkdir, readdir, realpath, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -14,7 +14,11 @@ import { clearMark, foldersOf, type Folders } from './rebuild-folders.ts'
 import { readPidFile, removeSegment } from './shared-memory.ts'
 import { type Site, siteUser } from './site.ts'
 
-/** Makes the copy, or finds it made for this very fork. Gives its folder. `worthless`: nothing in it is anywhere else needed. */
+/**
+ * Copies the data directory unless a copy for this divergence point exists. Returns the path of the copy.
+ *
+ * @param isDisposable - True if the copy has no unique data, so that it can be deleted without an export.
+ */
 export async function ensureKept(site: Site, fork: Fork, worthless = false): Promise<string> {
   const folders = foldersOf(site.dataDir)
   if (await isKept(folders, fork)) return folders.kept
@@ -28,7 +32,10 @@ export async function ensureKept(site: Site, fork: Fork, worthless = false): Pro
   return folders.kept
 }
 
-/** True where a whole copy for this fork stands; throws SOURCE_UNFIT where one of something else does. */
+/**
+ * Returns true if a complete copy exists for this divergence point.
+ * @throws SOURCE_UNFIT if the existing copy belongs to another divergence point.
+ */
 export async function isKept(folders: Folders, fork: Fork | undefined): Promise<boolean> {
   if (!(await exists(folders.kept))) return false
   const note = await readNote(folders)
@@ -45,17 +52,20 @@ export async function isKept(folders: Folders, fork: Fork | undefined): Promise<
   )
 }
 
-/** Of a standby, whether it runs or not. */
 export const signalOf = (dataDir: string): string => join(dataDir, 'standby.signal')
 
-/** The note of a copy that has what nobody exported; its fork is undefined where it has no note. */
+/**
+ * Returns undefined unless a copy exists whose lost writes have not all been exported. `note` is the record of that copy, if it has one.
+ */
 export async function unexported(folders: Folders): Promise<{ note: Note | undefined } | undefined> {
   if (!(await exists(folders.kept))) return undefined
   const note = await readNote(folders)
   return note?.exported ? undefined : { note }
 }
 
-/** Removes the copy where all that only it has is exported; else gives its folder, which stays. Only once the site streams. */
+/**
+ * Removes the copy if all its lost writes were exported, and otherwise returns its path. Call it only after the site is streaming again.
+ */
 export async function removeExported(site: { dataDir: string }): Promise<string | undefined> {
   const folders = foldersOf(site.dataDir)
   if (await unexported(folders)) return folders.kept
@@ -63,10 +73,10 @@ export async function removeExported(site: { dataDir: string }): Promise<string 
   return undefined
 }
 
-/** Removes the copy, whatever was made of it. Only once the site streams; may be called twice. */
+/** Removes the copy regardless of its export status. Call it only after the site is streaming again. Idempotent. */
 export async function removeKept(site: { dataDir: string }): Promise<void> {
   const folders = foldersOf(site.dataDir)
-  // Renamed first: a removal that is cut short must not leave half a copy under the name of a whole one.
+  // Rename first, so that an interrupted removal cannot leave a partial copy under the name of a complete copy.
   if (await exists(folders.kept)) {
     await stopProcessesIn(folders.kept)
     await removeFolder(folders.partial)
@@ -74,15 +84,15 @@ export async function removeKept(site: { dataDir: string }): Promise<void> {
   }
   await removeFolder(folders.partial)
   await rm(folders.keptNote, { force: true })
-  // A rebuild that was cut short behind its last step has left it.
+  // A rebuild that was interrupted after its last step leaves its progress file behind.
   await clearMark(folders)
 }
 
-/** A whole copy in `target`, which is emptied first; what lies outside by a link is copied in. */
+/** Replaces `target` with a copy of a data directory. Linked WAL and tablespace directories are copied into it. */
 export async function copyAside(from: string, target: string, signal?: AbortSignal): Promise<void> {
   await removeFolder(target)
   await mkdir(target, { mode: 0o700 })
-  // Working in the target, a copy that outlived its worker is found there and stopped.
+  // Run cp in the target directory, so that `removeFolder` finds and stops a cp that outlived its worker.
   const copy = (source: string, into: string) =>
     run({ program: 'cp', args: ['-a', '--reflink=auto', `${source}/.`, into], cwd: target }, { signal })
   await copy(from, target)
@@ -94,7 +104,7 @@ export async function copyAside(from: string, target: string, signal?: AbortSign
   }
 }
 
-/** `pg_wal` and the tablespaces, where they are links to other folders. */
+/** Lists `pg_wal` and the entries of `pg_tblspc` that are symbolic links. */
 export async function outsideLinks(dataDir: string): Promise<string[]> {
   const spaces = await readdir(join(dataDir, 'pg_tblspc')).catch(ifMissing<string[]>([]))
   const links: string[] = []
@@ -104,7 +114,7 @@ export async function outsideLinks(dataDir: string): Promise<string[]> {
   return links
 }
 
-/** Removes a folder and what a dead worker left of a server in it: its processes and its shared memory. */
+/** Removes a directory, including any server processes and shared memory that a dead worker left in it. */
 export async function removeFolder(path: string): Promise<void> {
   await stopProcessesIn(path)
   const segment = (await readPidFile({ dataDir: path }))?.segment
@@ -112,7 +122,7 @@ export async function removeFolder(path: string): Promise<void> {
   await rm(path, { recursive: true, force: true, maxRetries: 5 })
 }
 
-/** Every file of the folder is on the disk. */
+/** Flushes all files of a data directory to disk. */
 export async function syncTree(site: Site, dataDir: string): Promise<void> {
   await run(
     { program: join(site.binDir, 'initdb'), args: ['--sync-only', '-D', dataDir], user: siteUser(site), cwd: '/' },
@@ -120,6 +130,7 @@ export async function syncTree(site: Site, dataDir: string): Promise<void> {
   )
 }
 
+/** Returns true if the path exists. Does not follow symbolic links. */
 export async function exists(path: string): Promise<boolean> {
   return lstat(path).then(
     () => true,

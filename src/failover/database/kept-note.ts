@@ -1,4 +1,3 @@
-/** The note beside a kept copy: of which fork it is, and whether its rows are exported. It outlives a failback that is cut short. */
 import { access, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { readJson, writeDurably } from '../../storage/durable.ts'
@@ -6,12 +5,13 @@ import { ifMissing } from '../../storage/missing.ts'
 import type { Fork } from './fork.ts'
 import { type Folders, readMark } from './rebuild-folders.ts'
 
+/** The record that is stored next to the copy. It survives an interrupted failback. */
 export interface Note extends Fork {
-  /** All that only the copy has is exported: nobody needs it once its site streams. */
+  /** True if all lost writes were exported, so that the copy can be deleted once the site is streaming. */
   exported?: boolean
 }
 
-/** Of a copy that was put aside without anybody knowing where its branch left the primary's. */
+/** Placeholder for a copy whose divergence point is unknown. */
 const UNKNOWN: Fork = { timeline: 0, lsn: 'unknown' }
 
 export const isKnown = (fork: Fork): boolean => fork.timeline !== UNKNOWN.timeline
@@ -26,8 +26,8 @@ export async function writeNote(folders: Folders, fork: Fork = UNKNOWN, exported
 }
 
 /**
- * True where the data directory no longer tells of which fork the old side is: a rebuild has taken its content away, or
- * has put a standby there that nobody started yet. Until then a note may be of an earlier failback.
+ * Returns true if a rebuild has emptied the data directory or put a standby there. The divergence point must then be read from the record.
+ * Before that, the record may belong to an earlier failback.
  */
 export async function isReplaced(folders: Folders): Promise<boolean> {
   const placed = await access(join(folders.data, 'standby.signal')).then(() => true, ifMissing(false))

@@ -1,9 +1,10 @@
-/** Who holds a file's lock, asked of the kernel (so that no pid was used again), and ending them with their children. */
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { DENIED, listPids, readAsOwners, readProc, readStatus } from '../../process/proc.ts'
 import { until } from '../../process/wait.ts'
 
-/** Processes that hold a flock on the file; not those that wait for it. */
+/**
+ * Lists the processes that hold a flock on the file, excluding waiters. Reads /proc instead of a stored PID, which could have been reused.
+ */
 export async function holdersOf(path: string): Promise<number[]> {
   const { dev, ino } = await stat(path)
   const holders: number[] = []
@@ -38,10 +39,10 @@ async function holdsLock(pid: number, file: { dev: number; ino: number }): Promi
   return false
 }
 
-/** Kills the holders and resolves, with all pids that were killed, when they hold nothing any more. */
+/** Kills the lock holders and their descendants, and waits until they have released the lock. Returns the killed PIDs. */
 export async function killHolders(path: string): Promise<number[]> {
   const holders = await holdersOf(path)
-  // Stopped first, so that a holder cannot start another child while its children are ended.
+  // Suspend the holders first, so that they cannot start new children while the existing children are killed.
   for (const pid of holders) send(pid, 'SIGSTOP')
   const all = [...new Set([...(await descendantsOf(holders)), ...holders])]
   for (const pid of all) send(pid, 'SIGKILL')

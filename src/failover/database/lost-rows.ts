@@ -1,4 +1,4 @@
-/** The rows of one database that the given transactions wrote and that are still there, counted and exported. */
+/** Exports the surviving rows that lost transactions wrote in one database, and reports their schema changes. */
 import { join } from 'node:path'
 import type { ArtifactSink } from '../../drivers/driver.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
@@ -14,7 +14,7 @@ export interface LostTable {
   deletes: number
 }
 
-/** Takes the rows of one table as CSV with a header. The pipeline's sink fits; folderSink writes plain files. */
+/** Receives the rows of one table as CSV with a header. Implemented by `ArtifactSink` and `folderSink`. */
 export interface RowSink {
   store(part: Parameters<ArtifactSink['store']>[0]): Promise<{ key: string; plainBytes?: number | undefined; storedBytes: number }>
 }
@@ -40,9 +40,9 @@ export interface LossQuery {
   database: { oid: number; name: string }
   /** Transaction ids, subtransactions included, as an array literal. */
   xids: string
-  /** By `database oid/file number`. */
+  /** Change counts by `<database oid>/<file node>`. */
   changes: ReadonlyMap<string, Changes>
-  /** False where the log does not show all that was changed: then every table is looked through. */
+  /** False if the WAL does not show all changes. Every table is scanned then. */
   complete: boolean
   sink: RowSink
 }
@@ -57,7 +57,7 @@ export async function exportDatabase(query: LossQuery): Promise<DatabaseLoss> {
   const touched = changesOf(query.changes, query.database.oid)
   const known = new Set(relations.map(({ file }) => file))
   const gone = [...touched].filter(([file]) => !known.has(file))
-  // A table that was rewritten or dropped has another file by now: which one it was, the log does not say.
+  // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all tables.
   const all = gone.length > 0 || !query.complete
   const definitions = await changedDefinitions({
     ...query,
@@ -73,7 +73,7 @@ export async function exportDatabase(query: LossQuery): Promise<DatabaseLoss> {
   return loss
 }
 
-/** What was changed in one database, by file number; in what belongs to none, of number 0. */
+/** Returns the change counts of one database by file node. Database 0 holds the shared catalogs. */
 export function changesOf(changes: LossQuery['changes'], database: number): Map<string, Changes> {
   const prefix = `${database}/`
   return new Map(
@@ -89,7 +89,7 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
   loss.tables.push({ database: query.database.name, name: `${relation.schema}.${relation.name}`, rows, deletes })
   if (rows === 0) return
   const part = `lost.${[query.database.name, relation.schema, relation.name].map(encodeURIComponent).join('.')}.csv`
-  // By standard input, because the list of transactions may be longer than an argument can be.
+  // Pass the query on stdin, because the transaction list may exceed the length limit of an argument.
   const stdin = `copy (select * ${selection}) to stdout with (format csv, header)\n;\n`
   const psql = {
     program: join(query.binDir, 'psql'),
@@ -103,7 +103,7 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
   loss.bytes += stored.plainBytes ?? stored.storedBytes
 }
 
-/** What of these was changed, by its name instead of its file. */
+/** Returns the change counts of the given relations by name instead of by file node. */
 export const byName = (relations: Pick<Relation, 'name' | 'file'>[], touched: Map<string, Changes>): Map<string, Changes> =>
   new Map(
     relations.flatMap(({ name, file }) => {
@@ -128,6 +128,6 @@ function warningsOf({ database, complete }: LossQuery, gone: [string, Changes][]
 
 const NAMED = 10
 
-/** The first of them by name, the others by number. */
+/** Lists the first ten names and counts the rest. */
 export const namely = (names: string[]): string =>
   [...names.slice(0, NAMED), ...(names.length > NAMED ? [`${names.length - NAMED} more`] : [])].join(', ')

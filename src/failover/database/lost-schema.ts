@@ -1,7 +1,3 @@
-/**
- * Whether the lost transactions changed definitions: told, not exported. Temporary tables change the same catalogs and are
- * nobody's loss, so rows of those are looked at, not only that something was written there.
- */
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import type { Changes } from './wal-records.ts'
 
@@ -13,7 +9,7 @@ const OF_RELATION = (catalog: string, column: string) =>
    where x.xmin = any($1::xid[]) and c.relpersistence <> 't' and c.relkind <> 't'`
 const LASTING = `nspname !~ '^pg_(toast_)?temp_'`
 
-/** Catalogs that a temporary table changes too, and what of the rows that stand there now is of something lasting. */
+/** Catalogs that temporary tables also change, each with a query for the changed objects that are not temporary. */
 const LASTING_ROWS: Readonly<Record<string, string>> = {
   pg_class: OF_RELATION('pg_class', 'oid'),
   pg_attribute: OF_RELATION('pg_attribute', 'attrelid'),
@@ -27,7 +23,7 @@ const LASTING_ROWS: Readonly<Record<string, string>> = {
   pg_constraint: `${OF_RELATION('pg_constraint', 'conrelid')}
     union all select conname from pg_catalog.pg_constraint where xmin = any($1::xid[]) and conrelid = 0`,
   pg_namespace: `select nspname as name from pg_catalog.pg_namespace where xmin = any($1::xid[]) and ${LASTING}`,
-  // A table's row type goes with the table.
+  // Skip the row types of tables, because the tables are reported already.
   pg_type: `select t.oid::regtype::text as name from pg_catalog.pg_type t join pg_catalog.pg_namespace n on n.oid = t.typnamespace
     where t.xmin = any($1::xid[]) and ${LASTING} and t.typcategory <> 'A'
       and not exists (select from pg_catalog.pg_class c where c.oid = t.typrelid and c.relkind <> 'c')`,
@@ -37,11 +33,14 @@ export interface SchemaQuery {
   client: Client
   /** Transaction ids, subtransactions included, as an array literal. */
   xids: string
-  /** What those transactions changed of a catalog, by its name. */
+  /** Change counts of those transactions by catalog name. */
   changed: ReadonlyMap<string, Changes>
 }
 
-/** Names of what was made or altered, and of catalogs where the log does not say more; empty where only temporary tables came and went. */
+/**
+ * Lists the objects that the lost transactions created or altered, or the catalog name if the object is unknown. Ignores temporary tables.
+ * Schema changes are only reported, not exported.
+ */
 export async function changedDefinitions({ client, xids, changed }: SchemaQuery): Promise<string[]> {
   const found = new Set<string>()
   for (const [catalog, changes] of changed) {
@@ -57,8 +56,8 @@ export async function changedDefinitions({ client, xids, changed }: SchemaQuery)
 }
 
 /**
- * Each row that they made and that is gone was deleted by them: deletions beyond those are of rows from before. Rows that
- * they only altered look made here, and a temporary table of before may be what went: it errs on the side of telling.
+ * Returns true if the transactions deleted more catalog rows than they inserted and removed again, which suggests a dropped object. Updated
+ * rows and dropped temporary tables can cause false positives, which is the safe direction.
  */
 async function mayHaveLost(client: Client, catalog: string, { inserts, deletes }: Changes, xids: string): Promise<boolean> {
   if (deletes === 0) return false
@@ -67,6 +66,6 @@ async function mayHaveLost(client: Client, catalog: string, { inserts, deletes }
   return deletes > inserts - left
 }
 
-/** The same of the cluster's own catalogs, which are in every database. */
+/** Lists the changed shared catalogs that hold definitions, such as roles and databases. */
 export const changedGlobals = (changed: ReadonlyMap<string, Changes>): string[] =>
   [...changed.keys()].filter((catalog) => !NO_DEFINITIONS.includes(catalog)).sort()

@@ -1,6 +1,7 @@
 /**
- * What exists only on the old side: the transactions that committed there after the fork, and the rows that they left.
- * Found in the old side's own log and data, never asked of a client; exported before anything is rewound.
+ * Exports the writes that the old primary committed after the sites diverged.
+ *
+ * The writes are found in the old primary's own WAL and data, without help from clients. The export runs before the site is rewound.
  */
 import { chmod, mkdtemp } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -24,20 +25,21 @@ export type { LostTable, RowSink } from './lost-rows.ts'
 export interface LostWrites {
   unknown: false
   transactions: number
-  /** When the first and the last of them committed. */
+  /** Commit times of the first and the last lost transaction. */
   firstAt?: string
   lastAt?: string
   tables: LostTable[]
-  /** Keys of the exported rows, as the sink gave them. */
+  /** Keys of the exported files, as returned by the sink. */
   files: string[]
   bytes: number
   warnings: string[]
 }
 
+/** The lost writes, or the reason why they cannot be determined. */
 export type LostReport = LostWrites | { unknown: true; why: string }
 
 export interface ExportRequest {
-  /** Stopped; pinned or not. */
+  /** The old primary. It must be stopped, and may be fenced. */
   old: Site
   fork: Fork
   sink: RowSink
@@ -46,17 +48,19 @@ export interface ExportRequest {
 }
 
 /**
- * Counts and exports. Leaves the kept copy beside the data directory, from which all of it is read, so that it may be
- * repeated at any time until that is removed. Where the old log cannot be read to its end, nothing is claimed.
+ * Counts the lost transactions and exports their rows as CSV. Reads from a copy of the old data directory, so the export can be repeated
+ * until that copy is removed.
+ *
+ * @returns `unknown: true` if the old WAL cannot be read to its end or the old data cannot be recovered.
  */
 export async function exportLostWrites(request: ExportRequest): Promise<LostReport> {
   const report = await countAndExport(request)
-  // From here on nobody needs the copy once the site streams; in every other case it stays.
+  // Only a complete export allows the copy to be deleted once the site is streaming.
   if (isWhole(report)) await writeNote(foldersOf(request.old.dataDir), request.fork, true)
   return report
 }
 
-/** True where all that only the old side has is exported. */
+/** Returns true if all lost writes were exported. */
 export const isWhole = (report: LostReport): boolean => !report.unknown && report.warnings.length === 0
 
 async function countAndExport(request: ExportRequest): Promise<LostReport> {
@@ -90,7 +94,9 @@ async function countAndExport(request: ExportRequest): Promise<LostReport> {
   }
 }
 
-/** The archive may have more of the log than the copy recovers from: rows of that are not in it. */
+/**
+ * Throws SOURCE_UNFIT if the copy did not recover up to `lsn`. The archive may have more WAL than the copy, which then lacks those rows.
+ */
 async function requireRecovered(instance: Isolated, lsn: string): Promise<void> {
   const sql = 'select checkpoint_lsn::text as lsn from pg_control_checkpoint()'
   const recovered = await instance.query('postgres', async (client) => (await client.query<{ lsn: string }>(sql)).rows[0]?.lsn ?? '0/0')
@@ -104,7 +110,7 @@ async function requireRecovered(instance: Isolated, lsn: string): Promise<void> 
 async function walkOld({ old, fork, archiveGet }: ExportRequest, dataDir: string): Promise<Walked> {
   const control = await readControlData({ ...old, dataDir })
   const workDir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
-  // What fetches from the archive may be another user, and has to come through.
+  // The command that fetches from the archive may run as another user and must be able to traverse this directory.
   await chmod(workDir, 0o711)
   const walked = await committedAfter({
     binDir: old.binDir,
@@ -117,7 +123,7 @@ async function walkOld({ old, fork, archiveGet }: ExportRequest, dataDir: string
     signal: old.signal,
   })
   if (walked.unreadable) return walked
-  // Recovery begins at that record: a log that ends before it has lost its tail.
+  // Recovery starts at the checkpoint record, so WAL that ends before it is truncated.
   const short = control.timeline === fork.timeline && parseLsn(walked.end) < parseLsn(control.checkpointLsn)
   return short ? { ...walked, unreadable: `the WAL ends at ${walked.end}, before the last checkpoint at ${control.checkpointLsn}` } : walked
 }
@@ -176,5 +182,5 @@ async function databasesOf(instance: Isolated): Promise<{ oid: number; name: str
   })
 }
 
-/** In the log, what belongs to no database. */
+/** Database OID under which the WAL records changes to shared catalogs. */
 const SHARED = 0

@@ -1,6 +1,8 @@
 /**
- * The promotion: one command under the epoch lock, with the epoch read as the last act before it is sent. A worker that
- * was frozen anywhere before that finds the epoch raised when it thaws; one that was frozen after it changes nothing.
+ * Promotes a standby with a single command under the epoch lock.
+ *
+ * The epoch is checked immediately before the command is sent. A stale attempt that resumes before that check fails, and a stale attempt
+ * that resumes after it has no further effect.
  */
 import { lstat, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -14,9 +16,9 @@ import { historyName, parentOf, parseLsn } from './wal-position.ts'
 
 export interface PromoteOptions {
   epoch: number
-  /** Resolves once the point of no return is on record; nothing is sent before. */
+  /** Records the point of no return. The promotion is sent only after this resolves. */
   recordNoReturn(): Promise<void>
-  /** Planned: the checkpoint record of the clean stop, and its timeline; replay must be past it. */
+  /** For a planned switchover, the old primary's shutdown checkpoint. The standby must replay past it. */
   mustReach?: { lsn: string; timeline: number }
   timeoutMs?: number
   canary?: boolean
@@ -25,7 +27,7 @@ export interface PromoteOptions {
 export interface PromoteReport {
   timeline: number
   previousTimeline: number
-  /** Where the new timeline leaves the old one: what the old side has behind it is lost unless it is brought over. */
+  /** Position at which the new timeline branches off. Later writes on the old primary are lost unless they are exported and reapplied. */
   forkLsn: string
   alreadyPromoted: boolean
   replayedLsn?: string
@@ -33,15 +35,17 @@ export interface PromoteReport {
   seconds: number
 }
 
-/** Written before the promotion is sent: tells a retry whose promotion it finds. */
+/** Name of the intent file, which is written before the promotion is sent. It lets a retry recognize its own promotion. */
 const INTENT = (epoch: number) => `promote-${epoch}.json`
 
-/** Names of the intents that stand beside the data directory. */
+/** Lists the intent files in the site's epoch directory. */
 export async function intentsOf(site: Site): Promise<string[]> {
   return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
 }
 
-/** Those of epochs before this one, once it is settled what came of them: that of this epoch stays for a retry. */
+/**
+ * Removes the intent files of epochs lower than `before`, once their outcome is known. The intent of the current epoch stays for retries.
+ */
 export async function removeIntents(site: Site, before: number): Promise<void> {
   for (const name of await intentsOf(site)) if (Number(/\d+/.exec(name)) < before) await rm(join(epochFolder(site), name), { force: true })
 }
@@ -51,6 +55,13 @@ interface Intent {
   replayedLsn: string
 }
 
+/**
+ * Promotes the standby and, unless `canary` is false, writes a canary row. Idempotent within an epoch.
+ *
+ * @throws EPOCH_STALE if a newer run owns the site.
+ * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
+ * @throws STANDBY_UNHEALTHY if the site is on the wrong timeline or was promoted outside this run.
+ */
 export async function promote(site: Site, options: PromoteOptions): Promise<PromoteReport> {
   const { epoch } = options
   const begun = performance.now()
@@ -96,7 +107,10 @@ export async function promote(site: Site, options: PromoteOptions): Promise<Prom
   }
 }
 
-/** Whether the site has left recovery. Throws STANDBY_UNHEALTHY where it cannot be told: silence is not "no". */
+/**
+ * Returns true if the site has left recovery.
+ * @throws STANDBY_UNHEALTHY if the server runs but does not answer, because it may have been promoted.
+ */
 export async function isPromoted(site: Site): Promise<boolean> {
   const position = await withSite(site, readPosition).catch(() => undefined)
   if (position) return !position.standby
@@ -106,7 +120,7 @@ export async function isPromoted(site: Site): Promise<boolean> {
       retryable: true,
     })
   }
-  // A promotion removes the signal before the first write is allowed.
+  // A promotion removes standby.signal before the server accepts writes.
   return !(await present(join(site.dataDir, 'standby.signal')))
 }
 
@@ -122,11 +136,16 @@ async function send(site: Site, epoch: number, timeoutMs: number): Promise<void>
   await underEpoch(site, epoch, psql, { timeoutMs: timeoutMs + 15_000 })
 }
 
-/** Waits until the standby has replayed past the record, on its timeline; gives the position. */
+/**
+ * Waits until the standby has replayed past the record at `lsn`, and returns its replay position.
+ *
+ * @throws STANDBY_UNHEALTHY if the standby is on another timeline.
+ * @throws LAG_TOO_LARGE after `timeoutMs`.
+ */
 export async function awaitReach(site: Site, { lsn, timeline }: { lsn: string; timeline: number }, timeoutMs: number): Promise<string> {
   let seen = await withSite(site, readPosition)
   if (seen.timeline !== timeline) {
-    // A standby that followed its primary to a new timeline notes that at its next restart point, which may be hours off.
+    // A standby records a timeline switch only at its next restartpoint, which may be hours away. Force one.
     await withSite(site, (client) => client.query('checkpoint'))
     seen = await withSite(site, readPosition)
   }
@@ -164,7 +183,9 @@ async function readIntent(site: Site, epoch: number): Promise<Intent | undefined
   return text ? (JSON.parse(text) as Intent) : undefined
 }
 
-/** From the history of the new timeline: what a standby says of its own is behind what it replays. */
+/**
+ * Returns the parent timeline and the branch position from the history file. The timeline that a standby reports can lag behind its replay.
+ */
 export async function forkOf(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
   const path = join(site.dataDir, 'pg_wal', historyName(timeline))
   const fork = parentOf(await readFile(path, 'utf8'))

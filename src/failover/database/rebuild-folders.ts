@@ -1,4 +1,4 @@
-/** The folders and files that stand beside a data directory while its site is rebuilt as a standby. */
+/** The directories and the progress file that exist next to a data directory while its site is rebuilt as a standby. */
 import { randomUUID } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
@@ -8,20 +8,21 @@ import { controlFile, isPinned, pinnedFile } from './control-data.ts'
 
 export interface Folders {
   data: string
-  /** The data directory as the fence left it; kept until the standby streams. */
+  /** Copy of the data directory as it was after fencing. It is kept at least until the standby is streaming. */
   kept: string
-  /** Which fork the kept copy was made for. */
+  /** The `OldDataRecord` of that copy. */
   keptNote: string
-  /** A copy that is being made or removed: never to be read. */
+  /** A copy that is being created or removed. It must never be read. */
   partial: string
-  /** The new data directory while it is not finished: under this name no supervisor starts it. */
+  /** The new data directory while it is incomplete. The supervisor cannot start it under this name. */
   rebuild: string
-  /** How far the rebuilding has come. */
+  /** The `RebuildProgress` file. */
   mark: string
-  /** Password of the replication user, for primary_conninfo. */
+  /** Password file of the replication user, for `primary_conninfo`. */
   passfile: string
 }
 
+/** Returns the absolute paths that a rebuild of `dataDir` uses. */
 export function foldersOf(dataDir: string): Folders {
   const data = resolve(dataDir)
   return {
@@ -36,8 +37,8 @@ export function foldersOf(dataDir: string): Folders {
 }
 
 /**
- * `begun`: what stands in the rebuild folder is half of something. `copied`: it is whole, and not yet in place. The token
- * is of one attempt: one that was given up and thaws finds another's and may not go on.
+ * Progress of a rebuild. At stage `begun` the rebuild directory is incomplete. At stage `copied` it is complete but not yet in place.
+ * `token` identifies the attempt, so that a stale attempt cannot continue.
  */
 export interface Mark {
   method: 'rewind' | 'reclone'
@@ -55,7 +56,10 @@ export async function beginMark(folders: Folders, method: Mark['method']): Promi
   return mark
 }
 
-/** What this attempt has made is whole. Throws EPOCH_STALE where another attempt has begun meanwhile. */
+/**
+ * Records that the rebuild directory is complete.
+ * @throws EPOCH_STALE if another attempt has started in the meantime.
+ */
 export async function advanceMark(folders: Folders, mine: Mark): Promise<Mark> {
   const now = await readMark(folders)
   if (now?.token !== mine.token) {
@@ -73,7 +77,10 @@ export async function clearMark(folders: Folders): Promise<void> {
   await removeDurably(folders.mark)
 }
 
-/** What the fence, a crash or a former life as a standby left, and would keep a stopped folder from starting as what it was. */
+/**
+ * Makes a stopped data directory startable as a primary. Undoes the rename of the control file, and removes the PID file and recovery
+ * signal files.
+ */
 export async function asPrimary(site: { dataDir: string }): Promise<void> {
   if (await isPinned(site)) await renameDurably(pinnedFile(site), controlFile(site))
   for (const name of ['postmaster.pid', 'standby.signal', 'recovery.signal']) await rm(join(site.dataDir, name), { force: true })

@@ -1,4 +1,7 @@
-/** What rewind and re-clone share: the place held, a finished folder put there under the epoch, the site started. */
+/**
+ * Steps shared by rewind and reclone: claim the site, resume an earlier attempt, move the new data directory into place and start the
+ * standby.
+ */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { raiseEpoch, underEpoch } from './epoch.ts'
@@ -13,7 +16,7 @@ export interface Rebuilt {
   method: Mark['method']
   /** The new primary's timeline. */
   timeline: number
-  /** True where an earlier attempt had done the work already. */
+  /** True if an earlier attempt had already copied the data. */
   resumed: boolean
 }
 
@@ -34,7 +37,10 @@ export interface Finish extends Rebuilding {
 
 export type Resume = Omit<Finish, 'mark' | 'configFrom'> & { method: Mark['method'] }
 
-/** Owns the site for this epoch; a folder that an earlier attempt took away is held again, so that it can be owned. */
+/**
+ * Raises the site's epoch. If an earlier attempt moved the data directory away, first creates a placeholder, because raising the epoch
+ * requires the directory.
+ */
 export async function own({ site, epoch }: Rebuilding): Promise<Folders> {
   const folders = foldersOf(site.dataDir)
   if (await readMark(folders)) await holdPlace(folders)
@@ -42,7 +48,7 @@ export async function own({ site, epoch }: Rebuilding): Promise<Folders> {
   return folders
 }
 
-/** Goes on where an earlier attempt ended after its work was whole; undefined where the work is still to do. */
+/** Finishes the rebuild if an earlier attempt completed the copy. Returns undefined if the copy is still to be made. */
 export async function resume(request: Resume): Promise<Rebuilt | undefined> {
   const { site, epoch, folders, method, timeline } = request
   const mark = await readMark(folders)
@@ -57,7 +63,10 @@ export async function resume(request: Resume): Promise<Rebuilt | undefined> {
 
 const PLACE = 'grep -qF -- "$1" "$2" && mv -T -- "$3" "$4" && sync -- "$5"'
 
-/** The shared ending. Until the folder has its place, a start finds nothing to start; from then on, a standby. */
+/**
+ * Configures the rebuilt directory as a standby, moves it into place under the epoch lock and starts it. The data directory is empty until
+ * the move, so the site can never start as a primary.
+ */
 export async function finish({ site, primary, epoch, folders, mark, configFrom, timeline, resumed = false }: Finish): Promise<Rebuilt> {
   await configureStandby({ site, primary, dir: folders.rebuild, configFrom })
   await holdPlace(folders)
@@ -68,14 +77,14 @@ export async function finish({ site, primary, epoch, folders, mark, configFrom, 
   return { method: mark.method, timeline, resumed }
 }
 
-/** An empty folder under the data directory's name: it cannot be started, and the finished one takes its place at once. */
+/** Creates an empty data directory if none exists. It cannot be started, and a rename replaces it atomically. */
 export async function holdPlace(folders: Folders): Promise<void> {
   await mkdir(folders.data, { mode: 0o700 }).catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'EEXIST') throw error
   })
 }
 
-/** Where the site's own configuration can be read: in what was kept of it. */
+/** Returns the copy of the old data directory, which holds the site's configuration, or undefined if no copy exists. */
 export async function configSource(folders: Folders, fork: Fork | undefined): Promise<string | undefined> {
   const kept = fork ? await isKept(folders, fork) : await exists(folders.kept)
   return kept ? folders.kept : undefined

@@ -1,4 +1,4 @@
-/** A new copy of the primary where the old data cannot be rewound: made beside it, put in its place by the same ending. */
+/** Rebuilds a site as a standby with pg_basebackup, for data that cannot be rewound. */
 import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
@@ -18,11 +18,17 @@ import { awaitSlotFree, ensureSlot } from './slots.ts'
 
 export interface RecloneRequest extends Rebuilding {
   onProgress?: (phase: string) => void
-  /** All that it has came from the primary: nobody needs the copy once it streams. */
+  /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
   worthless?: boolean | undefined
 }
 
-/** May be repeated after an end at any point. What the site had is kept aside first, where a rewind had not done so. */
+/**
+ * Replaces the site's data with a new copy of the primary and starts the site as a standby. The old data is preserved. Safe to retry after
+ * an interruption at any step.
+ *
+ * @throws SOURCE_UNFIT if the data directory is in use, a copy from an earlier failback exists, or the primary has tablespaces.
+ * @throws SPACE_SHORT if the disk has no room for the new copy.
+ */
 export async function reclone(request: RecloneRequest): Promise<Rebuilt> {
   const { site, primary } = request
   const folders = await own(request)
@@ -48,7 +54,10 @@ export async function reclone(request: RecloneRequest): Promise<Rebuilt> {
 
 type OldData = 'none' | 'kept' | 'only here'
 
-/** Where the old data is. Throws SOURCE_UNFIT where it is in use, or where what was kept is of something else. */
+/**
+ * Returns where the old data is stored.
+ * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy belongs to another divergence point.
+ */
 async function oldData({ site, fork }: RecloneRequest, folders: Folders): Promise<OldData> {
   const pids = await pidsOf(site)
   if (pids.length > 0)
@@ -61,7 +70,10 @@ async function oldData({ site, fork }: RecloneRequest, folders: Folders): Promis
   return (await isKept(folders, fork)) ? 'kept' : 'only here'
 }
 
-/** The old data out of the way, never lost: it becomes the kept copy, or goes because there is one of this very fork. */
+/**
+ * Empties the data directory without losing data. Its content becomes the preserved copy, or is deleted if a copy for this divergence point
+ * exists.
+ */
 async function vacate({ fork, worthless }: RecloneRequest, folders: Folders, old: OldData): Promise<void> {
   if (old === 'kept') {
     await removeFolder(folders.partial)
@@ -89,11 +101,14 @@ async function baseBackup({ site, primary, epoch }: RecloneRequest, target: stri
   })
   const args = ['-D', target, '-X', 'stream', '-c', 'fast', '-S', slot, '--no-password', '-d', connection]
   const env = { LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
-  // Working in the target, one that outlived its worker is found there and ended.
+  // Run in the target directory, so that `removeFolder` finds and stops a pg_basebackup that outlived its worker.
   await underEpoch(site, epoch, { program: join(site.binDir, 'pg_basebackup'), args, env, user, cwd: target }, { waitMs: 30_000 })
 }
 
-/** Bytes of the primary's databases. Throws SOURCE_UNFIT where it has tablespaces, which a copy beside cannot place. */
+/**
+ * Returns the total size of the primary's databases in bytes.
+ * @throws SOURCE_UNFIT if the primary has tablespaces, which a reclone cannot map.
+ */
 async function sizeOf(primary: Site): Promise<number> {
   const { rows } = await withSite(primary, (client) =>
     client.query<{ bytes: string; spaces: string }>(

@@ -1,4 +1,3 @@
-/** The demoted side of a clean switch, which follows the new primary without any rewinding. */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { readControlData } from './control-data.ts'
@@ -18,8 +17,10 @@ export interface Rejoin {
 }
 
 /**
- * The demoted side streams from the new primary. All is written while the pin still holds. Throws
- * STANDBY_UNHEALTHY where it has something that the new primary lacks: then it is to be rewound. May be repeated.
+ * Starts the old primary of a planned switchover as a standby, without a rewind. The configuration is written while starts are still
+ * blocked. Idempotent.
+ *
+ * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
  */
 export async function rejoin({ site, primary, epoch }: Rejoin): Promise<void> {
   await raiseEpoch(site, epoch)

@@ -1,23 +1,24 @@
-/** How far a standby is behind, and what the slots keep. What cannot be known is said to be unknown, never taken for zero. */
+/** Measures replication lag and manages the replication slots of a failover group. */
 import { messageOf } from '../../core/errors.ts'
 import { type Site, withSite } from './site.ts'
 import { parseLsn } from './wal-position.ts'
 
+/** Replication lag of a standby. Unknown lag is never reported as zero. */
 export interface Lag {
-  /** False where either side does not answer or they are on different timelines: unknown lag is too much lag. */
+  /** False if the lag cannot be measured, for example if a site does not answer or the timelines differ. Treat unknown lag as too large. */
   known: boolean
-  /** WAL that the primary has and the standby has not replayed. */
+  /** Bytes of the primary's WAL that the standby has not replayed. */
   bytes?: number
-  /** How old the last transaction is that the standby has replayed; 0 where it has replayed all. */
+  /** Age of the last replayed transaction, or 0 if the standby has replayed all WAL. */
   seconds?: number
   receivedLsn?: string
   replayedLsn?: string
   primaryLsn?: string
-  /** True while the standby's receiver reports that it streams. */
+  /** True if the standby's WAL receiver reports the status `streaming`. */
   streaming: boolean
   timeline?: number
   why?: string
-  /** What keeps the standby from replaying what it has, and how to end that. */
+  /** Reason why replay is paused or delayed, with the SQL to fix it. */
   held?: string
 }
 
@@ -42,7 +43,10 @@ const STANDBY = `select pg_is_in_recovery() as standby, pg_last_wal_receive_lsn(
 const PRIMARY = `select case when pg_is_in_recovery() then null else pg_current_wal_insert_lsn()::text end as lsn,
   case when pg_is_in_recovery() then null else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
-/** The standby is read first: what the primary writes meanwhile counts as lag, so the figure is never too small. */
+/**
+ * Measures the standby's lag. Returns `known: false` if a site is unreachable. The standby is queried first, so concurrent writes count as
+ * lag and the result is never too low.
+ */
 export async function lagOf(primary: Site | undefined, standby: Site): Promise<Lag> {
   let row: StandbyRow
   try {
@@ -101,13 +105,13 @@ export interface Slot {
   restartLsn?: string
   /** `reserved`, `extended`, `unreserved` or `lost`. */
   walStatus?: string
-  /** WAL that the slot holds back on the site's disk. */
+  /** Bytes of WAL that the slot retains on the site's disk. */
   retainedBytes?: number
-  /** Why PostgreSQL has given the slot up, like `idle_timeout`: from version 17 on. */
+  /** Reason why PostgreSQL invalidated the slot, such as `idle_timeout`. Available from version 17. */
   why?: string
 }
 
-/** The slots of the site, with what each keeps: a dead standby must not fill the primary's disk unseen. */
+/** Lists the site's replication slots and the WAL that each retains. */
 export async function slotsOf(site: Site): Promise<Slot[]> {
   const rows = await withSite(
     site,

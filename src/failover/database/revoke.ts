@@ -1,4 +1,4 @@
-/** The other half of an abort: making sure that the standby was not promoted, and by nobody can be with an older epoch. */
+/** Aborts a failover before the promotion: revokes any pending promotion of the standby and lifts the fence of the primary. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { until } from '../../process/wait.ts'
@@ -15,8 +15,11 @@ export interface Revoked {
 }
 
 /**
- * Raises the standby's epoch (killing a straggler that holds the lock) and tells whether it was promoted. Where a
- * promotion may have been sent and not have happened yet, the standby is restarted: a stopped server forgets it.
+ * Raises the standby's epoch to `to`, so that no older attempt can promote it, and reports whether it was already promoted. Kills a stale
+ * attempt that holds the lock. If a promotion may be pending, restarts the standby, which discards the request.
+ *
+ * @throws EPOCH_STALE if the standby already has a higher epoch.
+ * @throws STANDBY_UNHEALTHY if the standby runs but does not answer.
  */
 export async function revokePromotion(site: Site, to: number, { patienceMs }: { patienceMs?: number } = {}): Promise<Revoked> {
   const { killed } = await raiseEpoch(site, to, patienceMs === undefined ? {} : { patienceMs })

@@ -1,6 +1,8 @@
 /**
- * A fenced old primary as a standby of the new one, by pg_rewind. All of it happens in a folder of another name, which no
- * supervisor starts; the last step, under the epoch, gives the folder its place.
+ * Rebuilds a fenced old primary as a standby with pg_rewind.
+ *
+ * The work happens under another directory name, which the supervisor cannot start. The last step renames the directory under the epoch
+ * lock.
  */
 import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
@@ -21,22 +23,24 @@ import { connectionOf, readPosition, type Site, siteUser, withSite } from './sit
 import { parseLsn } from './wal-position.ts'
 
 export interface RewindRequest {
-  /** Fenced: nothing runs on its data. */
+  /** The site to rewind. It must be fenced. */
   site: Site
   primary: Site
-  /** Undefined where there is none: nothing that could be rewound. */
+  /** Undefined if the site has no data that can be rewound. */
   fork: Fork | undefined
   epoch: number
-  /** Fetches WAL that the site has recycled; its own configuration's is used where none is given. */
+  /** Command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
   restoreCommand?: string | undefined
   onProgress?: (phase: string) => void
-  /** All that it has came from the primary: nobody needs the copy once it streams. */
+  /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
   worthless?: boolean | undefined
 }
 
 /**
- * May be repeated after an end at any point. Throws REWIND_FAILED where pg_rewind cannot do it: then `reclone` is the
- * way, and what the site had is still in the kept copy.
+ * Copies the old data directory, rewinds the site and starts it as a standby. Safe to retry after an interruption at any step.
+ *
+ * @throws REWIND_FAILED if the site cannot be rewound. Use `reclone` then. The old data is preserved.
+ * @throws SOURCE_UNFIT if no configured role has the privileges that pg_rewind needs.
  */
 export async function rewind(request: RewindRequest): Promise<Rebuilt> {
   const { site, primary, fork } = request
@@ -48,7 +52,7 @@ export async function rewind(request: RewindRequest): Promise<Rebuilt> {
     )
   const folders = await own(request)
   const timeline = await checkpointed(primary)
-  // Before anything is copied, so that the WAL written meanwhile is still there when the standby asks for it.
+  // Create the slot first, so that the primary retains the WAL that is written during the rebuild.
   await ensureSlot(primary)
   const resumed = await resume({ ...request, folders, method: 'rewind', timeline })
   if (resumed) return resumed
@@ -62,8 +66,10 @@ export async function rewind(request: RewindRequest): Promise<Rebuilt> {
 }
 
 /**
- * Right after a promotion pg_rewind takes the new primary to be on the old timeline still, says "no rewind required" and
- * exits 0: it reads the control file, which only a checkpoint brings up to date.
+ * Runs a checkpoint on the primary and returns its timeline.
+ *
+ * pg_rewind reads the timeline from the control file, which only a checkpoint updates. Right after a promotion it would otherwise print "no
+ * rewind required" and exit with 0.
  */
 export async function checkpointed(primary: Site): Promise<number> {
   return withSite(primary, async (client) => {
@@ -79,7 +85,7 @@ export async function checkpointed(primary: Site): Promise<number> {
   })
 }
 
-/** The old data under the other name: moved there the first time, copied from what was kept after a half. */
+/** Puts the old data in the rebuild directory. The first attempt renames the data directory, and a retry copies from the preserved copy. */
 async function prepareTarget(site: Site, folders: Folders, kept: string): Promise<void> {
   await removeFolder(folders.rebuild)
   const old = await readdir(folders.data).catch(ifMissing<string[]>([]))
@@ -125,7 +131,7 @@ async function runRewind(request: Forked, target: string): Promise<void> {
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(request, target)
 }
 
-/** Right only where the old side ended cleanly before the fork, and so has nothing that the new side lacks. */
+/** Validates a "no rewind required" result. It is correct only if the site shut down cleanly before the divergence point. */
 async function requireAncestor({ site, fork }: Forked, target: string): Promise<void> {
   const control = await readControlData({ ...site, dataDir: target })
   if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
@@ -136,7 +142,10 @@ async function requireAncestor({ site, fork }: Forked, target: string): Promise<
   )
 }
 
-/** A configuration elsewhere names the data directory by its real name: one that includes it names the target. */
+/**
+ * A configuration in `configDir` sets `data_directory` to the real path. Writes a file that includes that configuration and overrides the
+ * path with `target`, and returns its name.
+ */
 async function configArguments(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []
   const file = join(target, 'holdfast.conf')
@@ -154,7 +163,10 @@ async function setRestoreCommand({ site, restoreCommand }: RewindRequest, target
   return stdout.trim() !== ''
 }
 
-/** The replication role, in whichever database it has the grants, else the group's user; the password by environment. */
+/**
+ * Finds a role and database with the grants that pg_rewind needs. Prefers the replication role to the group's user. The password is passed
+ * in the environment.
+ */
 async function sourceConnection(primary: Site): Promise<{ connection: string; env: Record<string, string> }> {
   const { user, password, replicationUser, replicationPassword, dbname, sslmode } = primary.database
   const missing: string[] = []
@@ -180,7 +192,10 @@ async function sourceConnection(primary: Site): Promise<{ connection: string; en
   )
 }
 
-/** What pg_rewind or its target refuses leads to a re-clone; what somebody else decided does not. */
+/**
+ * Converts PROCESS_FAILED and SOURCE_UNFIT to REWIND_FAILED, which leads to a reclone. Other errors, such as a cancellation or a stale
+ * epoch, are rethrown.
+ */
 function asRewindFailure(cause: unknown): never {
   const code = cause instanceof HoldfastError ? cause.code : undefined
   if (code !== 'PROCESS_FAILED' && code !== 'SOURCE_UNFIT') throw cause

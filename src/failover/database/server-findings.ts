@@ -1,10 +1,11 @@
-/** What a running site says of its archive and its slots. */
+/** Checks the WAL archiver and the replication slots of a running site. */
 import { messageOf } from '../../core/errors.ts'
 import type { Finding } from '../../drivers/driver.ts'
 import { archiverOf } from './archiver.ts'
 import type { Site } from './site.ts'
 import { idleSlots } from './slots.ts'
 
+/** Returns one check for the archiver and one for idle replication slots. A failed query is reported as a failed check. */
 export async function serverFindings(site: Site): Promise<Finding[]> {
   const asked = [
     { name: `archive of ${site.name}`, ask: archiverOf },

@@ -1,9 +1,9 @@
-/** The System V segment that a postmaster holds: as long as somebody is attached, something of it lives. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
 import { ifMissing } from '../../storage/missing.ts'
 
+/** The System V shared memory segment of a postmaster. While any process is attached to it, part of the server is alive. */
 export interface Segment {
   key: number
   id: string
@@ -13,17 +13,19 @@ export interface PidFile {
   segment?: Segment
 }
 
-/** What postmaster.pid says; whether the process is there is another question. */
+/** Parses postmaster.pid. Does not check whether the process exists. */
 export async function readPidFile(site: { dataDir: string }): Promise<PidFile | undefined> {
   const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
-  // Negative for a single-user server, as pg_rewind starts one.
+  // The PID is negative for a single-user server, which pg_rewind may start.
   const pid = Math.abs(Number(lines[0]))
   if (!Number.isInteger(pid) || pid < 1) return undefined
   const [, key, id] = /^\s*(\d+)\s+(\d+)/.exec(lines[6] ?? '') ?? []
   return key && id ? { pid, segment: { key: Number(key) | 0, id } } : { pid }
 }
 
-/** How many are attached; 0 where the segment is gone. Ids are used again, so the key must fit too. */
+/**
+ * Returns the number of attached processes, or 0 if the segment no longer exists. The key must match too, because segment IDs are reused.
+ */
 export async function attachedTo(segment: Segment): Promise<number> {
   const table = await readFile('/proc/sysvipc/shm', 'utf8')
   for (const line of table.split('\n').slice(1)) {
@@ -33,7 +35,7 @@ export async function attachedTo(segment: Segment): Promise<number> {
   return 0
 }
 
-/** Removes what a killed postmaster left, once nobody is attached. */
+/** Removes the segment of a killed postmaster if no process is attached. */
 export async function removeSegment(segment: Segment): Promise<void> {
   if ((await attachedTo(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
 }

@@ -1,14 +1,13 @@
-/**
- * What contradicts people who say that the old side is dead: its server answers, or the standby still receives from it.
- * A failover that went on all the same would leave two primaries.
- */
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Site, withSite } from './site.ts'
 import { isListening } from './witnesses.ts'
 
 /**
- * Empty where nothing speaks against it. Takes as long as a connection that was cut needs to show that nothing comes any more;
- * `brief` looks for a moment only, where a command has proved what it is about.
+ * Tests an operator's claim that the old primary is down, to avoid a failover that leaves two primaries. Returns evidence to the contrary:
+ * its server answers, or the standby still receives its WAL.
+ *
+ * Can take about 35 s, because a cut connection shows only as silence. `brief` watches the standby for only a second, for use after a fence
+ * command has confirmed the isolation.
  */
 export async function signsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
   if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
@@ -17,7 +16,7 @@ export async function signsOfLife(old: Site, standby: Site, { brief = false } = 
 }
 
 interface Receiver {
-  /** When the last message came, whatever it said. */
+  /** Time of the last message of any kind from the primary. */
   heardAt: string
   silentMs: number
   timeoutMs: number
@@ -32,8 +31,10 @@ const LOOK_MS = 500
 const BRIEF_MS = 1_000
 
 /**
- * A receiver says `streaming` for as long as wal_receiver_timeout after its primary was cut off, or for ever where that is off.
- * So only a new message counts. After half of that time it asks an idle primary for one: then silence is an answer.
+ * Returns true if the standby receives a new message from its primary.
+ *
+ * The receiver keeps reporting `streaming` for `wal_receiver_timeout` after the primary was cut off, or forever if that timeout is
+ * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
  */
 async function stillReceives(standby: Site, patienceMs: number): Promise<boolean> {
   const look = () => withSite(standby, async (client) => (await client.query<Receiver>(RECEIVER)).rows[0])
@@ -50,5 +51,5 @@ async function stillReceives(standby: Site, patienceMs: number): Promise<boolean
 const DEFAULT_TIMEOUT_MS = 60_000
 const ANSWER_MS = 5_000
 
-/** Of a primary that lives and has nothing to send. */
+/** Longest expected silence of a healthy, idle primary, in milliseconds. */
 const longestSilence = ({ timeoutMs }: Receiver): number => Math.min(timeoutMs || DEFAULT_TIMEOUT_MS, DEFAULT_TIMEOUT_MS) / 2 + ANSWER_MS

@@ -1,4 +1,4 @@
-/** One side of a pair, looked at from its own host: what runs, in which role, where its log stands. Changes nothing. */
+/** Connects to one site of a failover group and inspects its processes, role and WAL position. Read-only. */
 import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
 import { type Client, formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
@@ -9,7 +9,7 @@ import { processesIn } from '../../process/in-folder.ts'
 import { type ControlData, isPinned, readControlData } from './control-data.ts'
 import { readEpoch } from './epoch.ts'
 
-/** A site of the config with its name, the group's database words (secrets already resolved) and what cancels the work. */
+/** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
 export interface Site extends WithPrograms<SiteConfig> {
   name: string
   database: FailoverGroupConfig['database']
@@ -17,8 +17,8 @@ export interface Site extends WithPrograms<SiteConfig> {
 }
 
 /**
- * The programs that fit the cluster of the site, or what a rebuild kept of it. A worker that only connects to the site has no
- * files to go by: any client will do there, and one that is missing is told of when it is started.
+ * Returns the directory of the PostgreSQL programs that match the site's data directory, or its preserved copy during a rebuild. A worker
+ * on another host has neither and can use any client version. Missing programs fail only when they are run.
  */
 export async function programsOfSite({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
   if (binDir !== undefined) return binDir
@@ -28,16 +28,16 @@ export async function programsOfSite({ binDir, dataDir }: Pick<SiteConfig, 'binD
 }
 
 export interface SiteState {
-  /** A live process works in the data directory, whatever the pid file says. */
+  /** True if any process uses the data directory, regardless of the PID file. */
   running: boolean
   pids: number[]
-  /** `down` also where processes run and nobody answers: then `answer` says why. */
+  /** Also `down` if processes run but the server does not answer. `answer` then holds the error message. */
   role: 'primary' | 'standby' | 'down'
   answer?: string
   timeline?: number
-  /** A primary's end of log, a standby's replay position, a stopped cluster's latest checkpoint. */
+  /** The end of WAL on a primary, the replay position on a standby, or the latest checkpoint of a stopped cluster. */
   lsn?: string
-  /** synchronous_standby_names, where it is set: every commit waits for one of them once this side is the primary. */
+  /** The value of `synchronous_standby_names`, if set. Once this site is the primary, commits wait for those standbys. */
   waitsFor?: string
   controlState?: string
   walLevel?: string
@@ -46,7 +46,7 @@ export interface SiteState {
   epoch: number
 }
 
-/** libpq words for the group's user, with its password where it has one: for sessions and environments, never for argv. */
+/** Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a command-line argument. */
 export function connectionOf(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
   const { user, password, dbname, sslmode } = site.database
   return formatConnection({
@@ -61,21 +61,26 @@ export function connectionOf(site: Site, options: { dbname?: string; timeoutSeco
   })
 }
 
-/** For psql, as the very role of the group, whatever the owner of the database has set. */
+/** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
 export const environmentOf = (site: Site): Record<string, string> => psqlEnvironment(connectionOf(site), { role: 'none' })
 
-/** Runs `use` in a session on the site. Throws SOURCE_UNREACHABLE. */
+/**
+ * Runs `use` in a session on the site.
+ * @throws SOURCE_UNREACHABLE if the connection fails.
+ */
 export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Promise<T> {
   return withClient(connectionOf(site), {}, use)
 }
 
-/** The user that may run PostgreSQL's programs on the site. */
+/** Returns the operating system user for running PostgreSQL programs on the site. */
 export const siteUser = (site: Site): string | undefined => postgresUser(site.osUser)
 
+/** Lists the PIDs of the processes that use the site's data directory, in ascending order. */
 export async function pidsOf(site: { dataDir: string }): Promise<number[]> {
   return (await processesIn(site.dataDir)).map(({ pid }) => pid).sort((a, b) => a - b)
 }
 
+/** Returns the state of a site. Must run on the site's host. A server that does not answer is reported as `down`. */
 export async function inspectSite(site: Site): Promise<SiteState> {
   const [pids, pinned, epoch, answer] = await Promise.all([pidsOf(site), isPinned(site), readEpoch(site), askRole(site)])
   const control = await readControlData(site).catch(() => undefined)
@@ -113,7 +118,7 @@ export interface Position {
   timeline: number
 }
 
-/** Role, position and timeline, read in one statement; the timeline of a standby that does not stream may be an older one. */
+/** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
 export async function readPosition(client: Client): Promise<Position> {
   const { rows } = await client.query<Position>(ROLE)
   return rows[0] as Position

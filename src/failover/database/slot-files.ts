@@ -1,4 +1,3 @@
-/** Replication slots as their files say: also those of a server that is down, or that somebody has just fenced. */
 import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ifMissing } from '../../storage/missing.ts'
@@ -6,19 +5,21 @@ import { ifMissing } from '../../storage/missing.ts'
 export interface SlotFile {
   name: string
   kind: 'logical' | 'physical'
-  /** On a standby: it follows the primary's slot of that name, and takes its place after a promotion. From PostgreSQL 17 on. */
+  /** True for a slot on a standby that is synchronized from the primary and takes over after a promotion. Available from PostgreSQL 17. */
   synced: boolean
 }
 
 const SLOTS = 'pg_replslot'
-/** Behind four numbers of 4 bytes and the name of 64: the database, 0 for a physical slot, and how long the slot lives. */
+/**
+ * Byte offset of the database OID in a slot's state file, after four 4-byte fields and the 64-byte name. The OID is 0 for a physical slot.
+ */
 const DATABASE = 80
 const PERSISTENCY = 84
 const PERSISTENT = 0
-/** Behind the name of the plugin; 0 before PostgreSQL 17. */
+/** Byte offset of the `synced` flag, after the plugin name. The byte is 0 before PostgreSQL 17. */
 const SYNCED = 193
 
-/** Without those that end with their session. */
+/** Reads the persistent slots from `pg_replslot`, sorted by name. Works while the server is stopped or fenced. */
 export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
   const found: SlotFile[] = []
   for (const name of (await readdir(join(dataDir, SLOTS)).catch(ifMissing<string[]>([]))).sort()) {
@@ -31,8 +32,10 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
 }
 
 /**
- * A demoted side keeps no WAL for the standby that it had, nor for consumers of changes, which follow the primary: nobody
- * would ever read it. PostgreSQL 17 also synchronises no slot whose name an old one has. Only while the server is down.
+ * Deletes the group's slot and all logical slots of a demoted site. The server must be stopped.
+ *
+ * Their consumers follow the new primary, so the slots would retain WAL forever. PostgreSQL 17 also does not synchronize a slot if an old
+ * slot has the same name.
  */
 export async function forgetSlots(dataDir: string, own: string): Promise<void> {
   const slots = await readSlotFiles(dataDir)

@@ -1,4 +1,3 @@
-/** The physical slot that holds WAL back for the standby, on whichever side is primary. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Finding } from '../../drivers/driver.ts'
 import { until } from '../../process/wait.ts'
@@ -6,8 +5,9 @@ import { slotsOf } from './replication.ts'
 import { type Site, withSite } from './site.ts'
 
 /**
- * The group's slot exists on the site and holds back WAL from now on. One that lost its WAL is made anew. Throws
- * SOURCE_UNFIT where something that is no physical slot has the name.
+ * Ensures that the group's physical slot exists on the primary and reserves WAL. Recreates a slot that has lost its WAL.
+ *
+ * @throws SOURCE_UNFIT if a logical slot has the same name.
  */
 export async function ensureSlot(primary: Site): Promise<void> {
   const name = primary.database.slot
@@ -21,7 +21,7 @@ export async function ensureSlot(primary: Site): Promise<void> {
   if (found?.walStatus === 'lost') await dropSlot(primary)
   else if (found?.restartLsn) return
   await withSite(primary, async (client) => {
-    // Created without a reservation by somebody else, it holds nothing yet: dropped and made again.
+    // A slot that was created without reserving WAL retains nothing, so drop and recreate it.
     if (found && found.walStatus !== 'lost') await client.query('select pg_drop_replication_slot($1)', [name])
     await client.query(
       'select pg_create_physical_replication_slot($1, true) where not exists (select from pg_replication_slots where slot_name = $1)',
@@ -30,7 +30,10 @@ export async function ensureSlot(primary: Site): Promise<void> {
   })
 }
 
-/** Drops the group's slot; none is no error. Throws BUSY where a standby uses it. */
+/**
+ * Drops the group's slot if it exists.
+ * @throws BUSY if a standby uses it.
+ */
 export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
   const name = site.database.slot
   const found = (await slotsOf(site)).find((slot) => slot.name === name)
@@ -46,14 +49,14 @@ export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
   return 'dropped'
 }
 
-/** Resolves when nobody streams from the slot: a receiver that was killed may hold it a little longer. */
+/** Waits until the group's slot is inactive. It can stay active for a while after its WAL receiver was killed. */
 export async function awaitSlotFree(primary: Site, timeoutMs = 90_000): Promise<void> {
   const name = primary.database.slot
   const free = async () => !(await slotsOf(primary)).some((slot) => slot.name === name && slot.active)
   await until(free, { timeoutMs, everyMs: 200, what: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
 }
 
-/** Slots that nobody reads from, and that keep more WAL than the server would keep by itself. */
+/** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */
 export async function idleSlots(site: Site): Promise<Finding> {
   const idle = (await slotsOf(site)).filter(({ active, walStatus }) => !active && walStatus !== undefined && walStatus !== 'reserved')
   const told = idle.map(({ name, walStatus, retainedBytes, why }) =>
@@ -70,7 +73,7 @@ export async function idleSlots(site: Site): Promise<Finding> {
   }
 }
 
-/** Whether a dead standby can fill the site's disk with WAL. */
+/** Checks that `max_slot_wal_keep_size` is set. Without it, the slot of a failed standby can fill the disk with WAL. */
 export async function slotBound(site: Site): Promise<Finding> {
   const { rows } = await withSite(site, (client) =>
     client.query<{ mb: string; text: string }>(

@@ -1,4 +1,3 @@
-/** A whole data directory becomes that of a standby: what rewind, re-clone and a planned switch have in common. */
 import { appendFile, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
@@ -14,23 +13,26 @@ import { ensureSlot } from './slots.ts'
 import { isMisled } from './stray-timeline.ts'
 import { readPosition, type Site, siteUser, withSite } from './site.ts'
 
-/** What PostgreSQL itself keeps at the top of a data directory: everything else there is the site's own. */
+/** Top-level entries of a data directory that PostgreSQL or Holdfast manages. All other entries are the site's own configuration. */
 const MANAGED =
   /^(base|global|log|pg_log|PG_VERSION|postgresql\.auto\.conf|postmaster\.(pid|opts)|(backup_label|tablespace_map)(\.old)?|(standby|recovery)\.(signal|conf|done)|backup_manifest|current_logfiles|holdfast.*)$/
 const PG_FOLDER = /^pg_(?!hba|ident)/
-/** Settings of another life, in postgresql.auto.conf. */
+/** Settings from an earlier role or recovery, which are removed from postgresql.auto.conf. */
 const REPLACED = /^\s*(primary_conninfo|primary_slot_name|recovery_target\w*)\b/
 
 export interface StandbyFiles {
   site: Site
   primary: Site
-  /** The data directory to configure; not running. */
+  /** The data directory to configure. Its server must be stopped. */
   dir: string
-  /** Where the site's own configuration stands; undefined where it was lost with its disk. */
+  /** Directory with the site's own configuration, or undefined if that was lost with the disk. */
   configFrom: string | undefined
 }
 
-/** Configuration of the site's own, signal, connection to the primary, slot: all of it on the disk before this resolves. */
+/**
+ * Configures a complete data directory as a standby: the site's own configuration, standby.signal, the connection to the primary and the
+ * slot. Syncs the directory to disk.
+ */
 export async function configureStandby({ site, primary, dir, configFrom }: StandbyFiles): Promise<void> {
   if (configFrom && configFrom !== dir) await putBackConfig(configFrom, dir)
   const passfile = await writePassfile(site, primary)
@@ -56,7 +58,10 @@ export async function configureStandby({ site, primary, dir, configFrom }: Stand
   await syncTree(site, dir)
 }
 
-/** pg_rewind and pg_basebackup bring the other side's port, addresses, archive command and rules. */
+/**
+ * Restores the site's configuration files. pg_rewind and pg_basebackup copy the primary's port, addresses, archive command and access
+ * rules.
+ */
 async function putBackConfig(from: string, dir: string): Promise<void> {
   for (const name of (await readdir(from)).filter((entry) => !MANAGED.test(entry) && !PG_FOLDER.test(entry))) {
     await rm(join(dir, name), { recursive: true, force: true })
@@ -70,7 +75,7 @@ function primaryConninfo(site: Site, primary: Site, passfile: string | undefined
     host: primary.address,
     port: String(primary.port),
     user: replicationUser,
-    // The stream ignores it; PostgreSQL 17 synchronises slots through a session there.
+    // Streaming replication ignores `dbname`, but PostgreSQL 17 needs it to synchronize slots.
     dbname,
     sslmode,
     application_name: site.name,
@@ -78,7 +83,7 @@ function primaryConninfo(site: Site, primary: Site, passfile: string | undefined
   })
 }
 
-/** Beside the data directory, where neither pg_rewind nor a backup carries it to the other side. */
+/** Writes the password file next to the data directory, so that neither pg_rewind nor a backup copies it to the other site. */
 async function writePassfile(site: Site, primary: Site): Promise<string | undefined> {
   const { replicationPassword, replicationUser } = primary.database
   if (!replicationPassword) return undefined

@@ -1,4 +1,4 @@
-/** A data directory that is a standby's, and its start. */
+/** Configures a data directory as a standby, starts it, and verifies that it streams from the primary. */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -11,9 +11,9 @@ import { removeIntents } from './promote.ts'
 import { foldersOf } from './rebuild-folders.ts'
 import { type Site, siteUser } from './site.ts'
 
-/** Lifts the mask and starts the site, which by now can only be a standby. May be repeated. */
+/** Unmasks and starts a site that is already configured as a standby. Idempotent. */
 export async function release(site: Site, epoch: number): Promise<void> {
-  // Its promotion of long ago is settled: left there, an abort would take it for one that may still happen.
+  // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
   await removeIntents(site, epoch)
   for (const verb of ['unmask', 'start'] as const) {
     await supervise(site, epoch, verb).catch((cause: unknown) => {
@@ -28,28 +28,37 @@ export async function release(site: Site, epoch: number): Promise<void> {
   }
 }
 
-/** What a side has: a standby on its primary's timeline nothing of its own; `own` is whatever may hold what nobody else has. */
+/**
+ * The data on a site: `nothing`, a `standby` on the primary's timeline, or its `own` data, which may include writes that exist nowhere
+ * else.
+ */
 export type Had = 'nothing' | 'standby' | 'own'
 
-/** The file of a standby proves nothing: somebody may have given it to a primary of before. Not running; throws what findFork throws. */
+/**
+ * Classifies the data of a stopped site. Also compares the timelines, because standby.signal may have been added to a former primary by
+ * hand.
+ *
+ * @throws SOURCE_UNREACHABLE if the primary does not answer.
+ */
 export async function hadOf(site: Site, primary: Site): Promise<Had> {
   const folders = foldersOf(site.dataDir)
   if (await hasCluster(site)) return (await exists(signalOf(site.dataDir))) && !(await isApart(site, primary)) ? 'standby' : 'own'
   return (await unexported(folders)) ? 'own' : 'nothing'
 }
 
+/** Returns true if the data directory has a control file, including a file that fencing has renamed. */
 export async function hasCluster(site: Pick<Site, 'dataDir'>): Promise<boolean> {
   return (await exists(controlFile(site))) || isPinned(site)
 }
 
-/** The empty data directory of a side on a new host. */
+/** Creates an empty data directory for a site on a new host, owned by the PostgreSQL user. */
 export async function makePlace(site: Site): Promise<void> {
   await mkdir(site.dataDir, { recursive: true, mode: 0o700 })
   const user = siteUser(site)
   if (user) await giveTo(user, site.dataDir)
 }
 
-/** True where the data directory holds a standby that is ready to start: nothing is left to be rebuilt. */
+/** Returns true if the data directory holds a standby that is ready to start. */
 export async function isStandby(dataDir: string): Promise<boolean> {
   return (await exists(signalOf(dataDir))) && (await exists(join(dataDir, 'global', 'pg_control')))
 }

@@ -1,4 +1,7 @@
-/** Stopping a site: clean where that can be shown, by force only where the zero-loss guarantee is already given up. */
+/**
+ * Stops the server of a site and tracks its processes and shared memory. Uses force only in an unplanned failover, which already accepts
+ * data loss.
+ */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { processesIn, signalAll } from '../../process/in-folder.ts'
@@ -10,7 +13,10 @@ import { readPidFile } from './shared-memory.ts'
 import { pidsOf, type Site, siteUser } from './site.ts'
 
 export interface Stopped {
-  /** The control file says `shut down`, as it never does of a server that runs or has crashed: every acknowledged write is in the checkpointed log. */
+  /**
+   * True if the control file says `shut down`, which is never the case for a running or crashed server. All acknowledged writes then
+   * precede the shutdown checkpoint.
+   */
   clean: boolean
   how: 'was down' | 'fast' | 'immediate' | 'killed'
   killed: number[]
@@ -23,7 +29,7 @@ export interface StopOptions {
 }
 
 const LINGER_MS = 5_000
-/** For a last checkpoint or a last archive command that takes longer than the stop may; below the time that the step has. */
+/** Extra time for a final checkpoint or archive command that outlasts the stop timeout. Shorter than the activity timeout. */
 const OWN_END_MS = 180_000
 
 export async function stopSite(site: Site, options: StopOptions): Promise<Stopped> {
@@ -32,9 +38,9 @@ export async function stopSite(site: Site, options: StopOptions): Promise<Stoppe
   const releasing = releaseArchiver(site, epoch)
   try {
     const exitCode = await pgCtlStop(site, epoch, 'fast', timeoutMs)
-    // An archive command of the stopped server may still be ending.
+    // An archive command of the stopped server may still be exiting.
     if (exitCode === 0) await nobodyLeft(site, LINGER_MS).catch(() => {})
-    // Whoever is asked now finds a server that has stopped by the time he looks.
+    // Wait for a slow shutdown, so that the operator is not asked about a server that is about to stop.
     if (mode === 'planned') await awaitOwnEnd(site, OWN_END_MS)
   } finally {
     await releasing.end()
@@ -46,7 +52,10 @@ export async function stopSite(site: Site, options: StopOptions): Promise<Stoppe
   return { clean: false, how: killed.length > 0 ? 'killed' : 'immediate', killed }
 }
 
-/** The exit code; undefined where there is no postmaster to ask. Never trusted alone: it may say 1 with the server still up. */
+/**
+ * Runs `pg_ctl stop` and returns its exit code, or undefined if no postmaster is running. Callers must also check for processes, because
+ * the server may still be up.
+ */
 async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<number | undefined> {
   const postmaster = await readPidFile(site)
   if (!postmaster || !(await pidsOf(site)).includes(postmaster.pid)) return undefined
@@ -60,7 +69,7 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
   return (await underEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
 }
 
-/** SIGKILL to everything that works in the data directory, again and again until nothing does; gives the pids. */
+/** Sends SIGKILL to all processes in the data directory until none is left, and returns their PIDs. */
 export async function killAll(site: Site, epoch: number): Promise<number[]> {
   const killed = new Set<number>()
   await until(

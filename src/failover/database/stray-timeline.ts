@@ -1,4 +1,3 @@
-/** A timeline in the archive that the primary is not on: of a side that was promoted by hand and given up. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
@@ -11,8 +10,10 @@ import { historyName } from './wal-position.ts'
 const HISTORY = 'holdfast.history'
 
 /**
- * True where a standby that looks for the newest timeline, as all do by default, would find one after that of its primary: it
- * would not start. `site.dataDir` is that of the standby, which does not run. What cannot be fetched is not there, as for PostgreSQL.
+ * Returns true if the archive has the timeline after the primary's, as left by a site that was promoted by hand and abandoned. By default a
+ * standby follows the newest timeline, so it would fail to start.
+ *
+ * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
  */
 export async function isMisled(site: Site, timeline: number): Promise<boolean> {
   const template = await settingOf(site, 'restore_command')

@@ -1,4 +1,3 @@
-/** The proof that a site is a standby again: it streams, through its slot, and a row written after that arrives. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { hasCanary, writeCanary } from './canary.ts'
@@ -16,7 +15,11 @@ export interface StreamingOptions {
   epoch: number
 }
 
-/** Throws STANDBY_UNHEALTHY, naming what is missing, when it takes longer than `timeoutMs`. */
+/**
+ * Waits until the standby streams through the group's slot and a new canary row has reached it.
+ *
+ * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
+ */
 export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: StreamingOptions): Promise<Streaming> {
   const began = performance.now()
   const left = () => Math.max(1_000, timeoutMs - (performance.now() - began))
@@ -40,7 +43,7 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
   return { streaming: true, slot, canaryAt: written.at, seconds: (performance.now() - began) / 1000 }
 }
 
-/** Looks until the check answers true; what it says otherwise last, or throws, is the reason in the error. */
+/** Polls until `check` returns true. After a timeout, its last message or error becomes the reason in a STANDBY_UNHEALTHY error. */
 async function attained(
   check: () => Promise<true | string>,
   timeoutMs: number,

@@ -1,4 +1,3 @@
-/** Taking a fence back: only for an abort before the promotion, with a newer epoch, once the other side cannot promote. */
 import { until } from '../../process/wait.ts'
 import { raiseEpoch } from './epoch.ts'
 import { supervise } from './fence.ts'
@@ -6,12 +5,17 @@ import { unpin } from './pin.ts'
 import { inspectSite, pidsOf, type Site, type SiteState } from './site.ts'
 import { killAll } from './stop.ts'
 
-/** Un-pins, unmasks, starts; resolves when the site answers. EPOCH_STALE where a newer run owns it. May be called twice. */
+/**
+ * Unblocks, unmasks and starts a fenced site, and waits until it answers. Call it only with a new epoch, after the standby's promotion has
+ * been revoked. Idempotent.
+ *
+ * @throws EPOCH_STALE if a newer run owns the site.
+ */
 export async function unfence(site: Site, epoch: number, { timeoutMs = 120_000 }: { timeoutMs?: number } = {}): Promise<SiteState> {
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {
-    // What runs and answers nobody is in the middle of a stop that cannot be taken back: only a new start brings it up.
+    // A server that runs but does not answer is shutting down. A shutdown cannot be cancelled, so kill the server and start it again.
     if ((await pidsOf(site)).length > 0) await killAll(site, epoch)
     await unpin(site, epoch)
   }

@@ -1,10 +1,10 @@
-/** Which segment files of a timeline there are, in pg_wal or in the archive, put together in one folder to read. */
+/** Parses WAL positions and file names, and collects the segments of a timeline from pg_wal and the archive into one directory. */
 import { open, mkdir, readdir, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ifMissing } from '../../storage/missing.ts'
 import { segmentName, segmentStart } from './wal-position.ts'
 
-/** Writes the named segment to the path; false where the archive has none. */
+/** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */
 export type ArchiveGet = (segment: string, into: string) => Promise<boolean>
 
 export interface WalSource {
@@ -21,7 +21,7 @@ interface Header {
   segmentBytes: number
 }
 
-/** What the first page of a segment file says of itself; undefined where it is none. */
+/** Reads the header of a segment's first page. Returns undefined if the file is missing or is not WAL. */
 async function headerOf(path: string): Promise<Header | undefined> {
   const file = await open(path, 'r').catch(ifMissing(undefined))
   if (!file) return undefined
@@ -35,7 +35,7 @@ async function headerOf(path: string): Promise<Header | undefined> {
   }
 }
 
-/** Bytes of a segment of this cluster, as any of its files says; undefined where none can be read. Throws what readdir throws. */
+/** Returns the segment size from the first readable segment, or undefined if there is none. Throws if the directory cannot be listed. */
 export async function segmentBytesOf(walDir: string): Promise<number | undefined> {
   for (const name of (await readdir(walDir)).filter((one) => SEGMENT.test(one))) {
     const header = await headerOf(join(walDir, name))
@@ -44,14 +44,14 @@ export async function segmentBytesOf(walDir: string): Promise<number | undefined
   return undefined
 }
 
-/** False where there is no such file, or one that was recycled and still holds older pages. */
+/** Returns true if the file holds the segment that begins at `start`. A recycled file has the right name but still holds older pages. */
 export async function holdsSegment(path: string, start: bigint): Promise<boolean> {
   return (await headerOf(path))?.pageAddress === start
 }
 
 /**
- * Links the segment into `folder`. A file of that name may be one that was recycled for later and still holds older
- * pages: the address on its first page tells, and then the archive is asked.
+ * Links the segment that contains `position` into `folder`. Falls back to the archive if the local file is missing or recycled. Returns
+ * false if neither has the segment.
  */
 export async function linkSegment(source: WalSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
   const name = segmentName(source.timeline, position, segmentBytes)
@@ -70,11 +70,11 @@ export interface Assembled {
   begin: bigint
   /** Position after the last segment found without a gap. */
   end: bigint
-  /** A segment of this timeline that stands after a gap: the log goes on behind what can be read. */
+  /** A segment of this timeline after the gap. If set, the WAL continues beyond the readable range. */
   beyondGap: string | undefined
 }
 
-/** Links every segment from the one that holds `from`, until one is in neither place. */
+/** Collects consecutive segments in `folder`, from the segment that contains `from` to the first missing segment. */
 export async function assembleForward(source: WalSource, from: bigint, segmentBytes: number, folder: string): Promise<Assembled> {
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })

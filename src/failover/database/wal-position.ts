@@ -1,7 +1,9 @@
-/** Positions in the write-ahead log as PostgreSQL prints them (`1/6B374D80`), and the names of the files that hold them. */
 import { HoldfastError } from '../../core/errors.ts'
 
-/** The position as a number. Throws INPUT_INVALID for anything else. */
+/**
+ * Parses an LSN such as `1/6B374D80` to a byte position.
+ * @throws INPUT_INVALID if the text is not an LSN.
+ */
 export function parseLsn(lsn: string): bigint {
   const [, high, low] = /^([0-9A-Fa-f]{1,8})\/([0-9A-Fa-f]{1,8})$/.exec(lsn) ?? []
   if (high === undefined || low === undefined)
@@ -13,7 +15,7 @@ export function formatLsn(position: bigint): string {
   return `${(position >> 32n).toString(16)}/${(position & 0xffffffffn).toString(16)}`.toUpperCase()
 }
 
-/** Name of the segment file that holds a position. */
+/** Returns the name of the segment file that contains a position. */
 export function segmentName(timeline: number, position: bigint, segmentBytes: number): string {
   const perId = 0x100000000n / BigInt(segmentBytes)
   const number = position / BigInt(segmentBytes)
@@ -21,25 +23,25 @@ export function segmentName(timeline: number, position: bigint, segmentBytes: nu
   return `${hex(timeline)}${hex(number / perId)}${hex(number % perId)}`
 }
 
-/** Where the segment that holds a position begins. */
+/** Returns the start of the segment that contains a position. */
 export function segmentStart(position: bigint, segmentBytes: number): bigint {
   return position - (position % BigInt(segmentBytes))
 }
 
-/** Name of the file that says where a timeline came from. */
+/** Returns the name of a timeline's history file. */
 export function historyName(timeline: number): string {
   return `${timeline.toString(16).toUpperCase().padStart(8, '0')}.history`
 }
 
 /**
- * Where a later timeline left `timeline`, from the text of the later one's history file; undefined where it never was
- * on that timeline. What `timeline` holds from there on is on no later one.
+ * Returns the LSN at which a later timeline branched off `timeline`, given the text of the later timeline's history file. Returns undefined
+ * if `timeline` is not an ancestor.
  */
 export function forkPoint(history: string, timeline: number): string | undefined {
   return ancestors(history).find((one) => one.timeline === timeline)?.lsn
 }
 
-/** The timeline that the history's own one left, and where; undefined for a first timeline, which has no history. */
+/** Returns the parent timeline and the branch position from the text of a history file, or undefined if the text is empty. */
 export function parentOf(history: string): { timeline: number; lsn: string } | undefined {
   return ancestors(history).at(-1)
 }
@@ -51,7 +53,7 @@ function ancestors(history: string): { timeline: number; lsn: string }[] {
   })
 }
 
-/** Transaction ids go round: true where `a` was given out before `b`. */
+/** Returns true if transaction ID `a` was assigned before `b`, allowing for wraparound. */
 export function xidPrecedes(a: number, b: number): boolean {
   return ((a - b) | 0) < 0
 }

@@ -1,4 +1,3 @@
-/** Reads the lines that pg_waldump prints, and adds up what committed. Pure. */
 import { formatLsn, parseLsn, xidPrecedes } from './wal-position.ts'
 
 export interface WalRecord {
@@ -26,7 +25,9 @@ const RELATION = /blkref #0: rel \d+\/(\d+)\/(\d+)/
 const FLAGS = /flags:? 0x([0-9A-Fa-f]+)/
 const TUPLES = /^MULTI_INSERT(?:\+INIT)? (?:ntuples: )?(\d+)/
 
-/** Flags of a DELETE record: the taking back of an insert that met a conflict; a row that moves to another partition. */
+/**
+ * Flags of a DELETE record. `IS_SUPER` undoes a speculative insert after a conflict. `IS_PARTITION_MOVE` moves a row to another partition.
+ */
 const IS_SUPER = 0x08
 const IS_PARTITION_MOVE = 0x10
 
@@ -36,18 +37,18 @@ export function parseRecord(line: string): WalRecord | undefined {
   return { manager, xid: Number(xid), lsn, description }
 }
 
-/** The commit that a record tells of, of a prepared transaction too; pg_waldump must have run with TZ=UTC. */
+/** Parses a commit record, including the commit of a prepared transaction. pg_waldump must have run with `TZ=UTC`. */
 export function parseCommit(record: WalRecord): Commit | undefined {
   if (record.manager !== 'Transaction') return undefined
   const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
   if (!day) return undefined
   const subxids = SUBXIDS.exec(record.description)?.[1]?.trim().split(/ +/).map(Number) ?? []
-  // Made anew, because a part of a line keeps all of the text alive that it was cut from: that is the whole log, in the end.
+  // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the output.
   const at = new Date(`${day}T${time}Z`).toISOString()
   return { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
 }
 
-/** The change of rows that a record tells of; `relation` is `database oid/file number`. */
+/** Parses a heap record into row change counts. `relation` is `<database oid>/<file node>`. */
 export function parseChange(record: WalRecord): { relation: string; changes: Changes } | undefined {
   if (record.manager !== 'Heap' && record.manager !== 'Heap2') return undefined
   const [, database, file] = RELATION.exec(record.description) ?? []
@@ -63,11 +64,13 @@ function changesOf(description: string): Changes | undefined {
   if (verb !== 'DELETE') return undefined
   const flags = Number.parseInt(FLAGS.exec(description)?.[1] ?? '0', 16)
   if (flags & IS_SUPER) return { inserts: -1, updates: 0, deletes: 0 }
-  // The other half of the move is an insert in the other partition: no row is gone.
+  // A partition move also inserts the row into the other partition, so count it as an update.
   return flags & IS_PARTITION_MOVE ? { inserts: 0, updates: 1, deletes: 0 } : { inserts: 0, updates: 0, deletes: 1 }
 }
 
-/** The next transaction id at the moment of a RUNNING_XACTS record: all ids from it on had changed nothing yet. */
+/**
+ * Returns the next transaction ID from a RUNNING_XACTS record. Transactions with this or a later ID had written nothing before the record.
+ */
 export function parseNextXid(record: WalRecord): number | undefined {
   if (record.manager !== 'Standby') return undefined
   const found = /^RUNNING_XACTS nextXid (\d+)/.exec(record.description)?.[1]
@@ -78,15 +81,18 @@ export interface Tally {
   add(line: string): void
   /** How many records were read. */
   records: number
-  /** Commits at or after `from`, in the order of the log. */
+  /** Commits at or after `from`, in WAL order. */
   commits: Commit[]
-  /** Changes of those transactions, by `database oid/file number`. */
+  /** Changes of those transactions by `<database oid>/<file node>`. */
   changes: Map<string, Changes>
-  /** True where every committed transaction began inside of what was read. */
+  /** Returns true if every counted transaction began within the WAL that was read. */
   coversAll(): boolean
 }
 
-/** Adds up the log from wherever the reading began; only commits at or after `from` count, with all that they changed. */
+/**
+ * Creates an accumulator for pg_waldump lines. It counts commits at or after the LSN `from`, with all their changes, including changes
+ * before `from`.
+ */
 export function createTally(from: string): Tally {
   const start = parseLsn(from)
   const open = new Map<number, Map<string, Changes>>()

@@ -1,4 +1,4 @@
-/** What committed on a timeline after a position, read by pg_waldump from the log itself: no client has to be asked. */
+/** Scans WAL with pg_waldump to find the transactions that committed after a position, and the tables that they changed. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
@@ -14,34 +14,34 @@ import { type Changes, type Commit, createTally, type Tally } from './wal-record
 export interface WalkRequest {
   binDir: string
   walDir: string
-  /** Asked for segments that pg_wal has recycled. */
+  /** Fetches segments that pg_wal has recycled. */
   archiveGet?: ArchiveGet | undefined
   timeline: number
-  /** As pg_control says; read from the files themselves where it is not given. */
+  /** Segment size from the control file. By default it is read from the segments. */
   segmentBytes?: number | undefined
   /** Commits at or after this position count. */
   from: string
-  /** Folder of its own for links and messages; emptied first, removed at the end. */
+  /** Private directory for links and messages. It is removed at the end. */
   workDir: string
   signal?: AbortSignal | undefined
 }
 
 export interface Walked {
   commits: Commit[]
-  /** What they changed, by `database oid/file number`. */
+  /** Changes of those transactions by `<database oid>/<file node>`. */
   changesByTable: Map<string, Changes>
-  /** The last record of the log, or `from` where nothing follows it; the end of the files where they are full. */
+  /** LSN of the last record, or the end of the last segment if that is full. Never lower than `from`. */
   end: string
-  /** True where every such transaction was read from its beginning; else a deletion before `from` may be missing. */
+  /** True if every transaction was read from its start. Otherwise deletions before `from` may be missing. */
   complete: boolean
-  /** Why the log cannot be read to its end; then nothing else here is to be trusted. */
+  /** Reason why the WAL cannot be read to its end. If set, ignore the other fields. */
   unreadable?: string
 }
 
-/** No record begins before it in a segment. */
+/** Size in bytes of the first page header of a segment. No record starts before this offset. */
 const FIRST_PAGE_HEADER = 40n
 
-/** The end of what one reading found, and whether pg_waldump met something to read at all. */
+/** Outcome of one pg_waldump run. */
 interface Reading {
   nothingFound: boolean
   stoppedAt: bigint | undefined
@@ -67,8 +67,8 @@ export async function committedAfter(request: WalkRequest): Promise<Walked> {
 
 async function walk(request: WalkRequest, segmentBytes: number, nothing: (why: string) => Walked): Promise<Walked> {
   const from = parseLsn(request.from)
-  // From the segment before, where the position is the first of one: only so a log that ends exactly there can be told
-  // from one that lost a segment.
+  // If `from` is the first position of a segment, start one segment earlier. Otherwise WAL that ends exactly there is indistinguishable
+  // from a missing segment.
   const begin = segmentStart(from - FIRST_PAGE_HEADER - 1n, segmentBytes)
   const files = await assembleForward(request, begin, segmentBytes, join(request.workDir, 'wal'))
   const missing = (position: bigint) =>
@@ -85,7 +85,7 @@ async function walk(request: WalkRequest, segmentBytes: number, nothing: (why: s
   return { commits: tally.commits, changesByTable: back.changes, end: parseLsn(last) < from ? request.from : last, complete: back.complete }
 }
 
-/** Some committed transaction began before what was read: reads again, from ever further back, for what it changed there. */
+/** Rescans from ever earlier segments, to find the changes of committed transactions that began before the scanned range. */
 async function lookBack(
   request: WalkRequest,
   forward: Tally,
@@ -115,7 +115,7 @@ async function linkBackwards(source: WalSource, first: bigint, reach: number, se
   return oldest
 }
 
-/** True where the timeline began in this segment: no transaction of it is older. */
+/** Returns true if the timeline began in or after the segment at `position`, so that it has no earlier transactions. */
 async function beganAt({ walDir, timeline }: WalkRequest, position: bigint, segmentBytes: number): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
   const history = await readFile(join(walDir, historyName(timeline)), 'utf8').catch(ifMissing(''))
@@ -124,8 +124,8 @@ async function beganAt({ walDir, timeline }: WalkRequest, position: bigint, segm
 }
 
 /**
- * pg_waldump exits 1 at every end of a log, which is none of the failures that end a stream early: the shell keeps its
- * code and its message apart from the records.
+ * Runs pg_waldump and feeds its lines to `tally`. pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. A
+ * shell wrapper therefore reports the exit code on stdout and writes stderr to a file.
  */
 async function read(request: WalkRequest, { folder, end }: Assembled, start: bigint, tally: Tally): Promise<Reading> {
   const messages = join(request.workDir, 'messages')
@@ -153,7 +153,7 @@ const KEEP_MESSAGES = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
 
 async function waldump(request: WalkRequest, folder: string, range: { start: bigint; end: bigint }, messages: string): Promise<Command> {
   const program = join(request.binDir, 'pg_waldump')
-  // Told where the files end, it does not wait five seconds for the next one to appear.
+  // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
   const part = ['-p', folder, '-t', String(request.timeline), '-s', formatLsn(range.start), '-e', formatLsn(range.end)]
   return {
     program: 'sh',
@@ -162,7 +162,7 @@ async function waldump(request: WalkRequest, folder: string, range: { start: big
   }
 }
 
-/** Many lines at a time: one by one, the waiting would cost more than the reading. */
+/** Yields lines in batches, because awaiting each line would cost more than parsing it. */
 async function* linesOf(stream: Readable): AsyncGenerator<string[]> {
   stream.setEncoding('utf8')
   let rest = ''
@@ -174,7 +174,10 @@ async function* linesOf(stream: Readable): AsyncGenerator<string[]> {
   if (rest) yield [rest]
 }
 
-/** Before 15 pg_waldump takes one resource manager only, and would leave out the rest without a word: there it prints all of them. */
+/**
+ * Returns the resource manager filters. Before version 15, pg_waldump accepts only one filter and silently ignores the others, so none is
+ * used.
+ */
 async function managersFor(program: string): Promise<string[]> {
   if (majorOf(await versionOf(program)) < 15) return []
   return ['Heap', 'Heap2', 'Transaction', 'Standby'].flatMap((name) => ['-r', name])

@@ -1,29 +1,30 @@
-/**
- * Connections opened before the stop, to be found dead after it: a session that is logged in, and a socket that has not
- * said who it is (which would still be let in under the old rules if only the rules were changed).
- */
+/** Network probes that test whether the server of a site is still alive. */
 import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { closeSession, connect as openSession } from '../../drivers/postgres-common/connect.ts'
 import { connectionOf, type Site } from './site.ts'
 
+/**
+ * Two connections that are opened before a stop and must be dead afterwards: an authenticated session, and a socket that has not sent its
+ * startup packet. The socket could still log in under the old access rules if only those rules were changed.
+ */
 export interface Witnesses {
   session: 'open' | 'none'
   socket: 'open' | 'none'
-  /** Transactions that wait prepared; undefined where nobody could be asked. */
+  /** IDs of the prepared transactions, or undefined if the server could not be queried. */
   prepared: string[] | undefined
-  /** Names of those that are still alive; empty is what a fence wants. */
+  /** Describes the connections that are still alive. A fence requires an empty result. */
   survivors(timeoutMs: number): Promise<string[]>
   close(): void
 }
 
 const OPEN_MS = 2_000
-/** A startup packet of protocol 3.0 for the user `postgres`, which a living server answers with a request to log in. */
+/** A protocol 3.0 startup packet for the user `postgres`. A live server answers it. */
 const STARTUP = Buffer.from('\0\0\0\x17\0\x03\0\0user\0postgres\0\0', 'latin1')
-/** An error or a notice: terminated, or because of a crash. A server that refuses to let somebody in says something else. */
+/** Matches an error or notice with SQLSTATE 57P01 (admin shutdown) or 57P02 (crash shutdown). A rejected login has another code. */
 const LAST_WORDS = /^[EN].{4}.*\0C57P0[12]\0/s
 
-/** Never fails: a site that answers nobody has no witnesses, and the processes are the proof. */
+/** Opens the probe connections. Never throws: if the site does not answer, the fence relies on its other checks. */
 export async function openWitnesses(site: Site): Promise<Witnesses> {
   const [socket, session] = await Promise.all([
     openSocket(site),
@@ -81,8 +82,8 @@ function openSocket(site: Site): Promise<Socket | undefined> {
 }
 
 /**
- * Whether anybody answers to a startup packet; false once the connection is closed. Last words are none: a backend
- * that lost its postmaster says so before it ends, and that may be read only now.
+ * Sends a startup packet, and resolves to true on a reply or false when the connection closes. A shutdown message does not count as a
+ * reply. A backend sends it when its postmaster dies, and it may still be unread.
  */
 function answers(socket: Socket): Promise<boolean> {
   if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
@@ -93,12 +94,15 @@ function answers(socket: Socket): Promise<boolean> {
   })
 }
 
-/** A witness that neither answers nor ends counts as alive: its server may only be frozen. */
+/** A connection that neither answers nor closes counts as alive, because its server may only be suspended. */
 async function livesOn(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
   return (await within(answer, timeoutMs)) ?? true
 }
 
-/** Whether a server listens there that answers, or that is frozen and may go on: a port that ends the connection is none. */
+/**
+ * Returns true if the site's port accepts a connection and then answers or stays silent, as a suspended server would. Returns false if the
+ * connection fails or is closed.
+ */
 export async function isListening(site: Site): Promise<boolean> {
   const socket = await openSocket(site)
   if (!socket) return false
@@ -112,8 +116,10 @@ export async function isListening(site: Site): Promise<boolean> {
 const SLICE_MS = 100
 
 /**
- * The answer, or undefined after `timeoutMs`. Waited for in slices: a timer that is due goes before an answer that is there,
- * so after a stall of this process (a machine that was suspended) one long wait would end without a look at the answer.
+ * Returns the result of `answer`, or undefined after `timeoutMs`.
+ *
+ * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as a suspended machine,
+ * a single timer would fire before an available answer is read.
  */
 async function within<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
   for (let left = timeoutMs; left > 0; left -= SLICE_MS) {
@@ -123,7 +129,7 @@ async function within<T>(answer: Promise<T>, timeoutMs: number): Promise<T | und
   return undefined
 }
 
-/** How the address answers to a new connection: `refused` is the only proof that nobody listens. */
+/** Opens a TCP connection and returns `open`, `refused`, `no answer` or an error code. Only `refused` shows that nothing is listening. */
 export async function knock(site: Site, timeoutMs = 3_000): Promise<'refused' | 'open' | string> {
   const socket = connect({ host: site.address, port: site.port })
   const answer = new Promise<string>((resolve) => {

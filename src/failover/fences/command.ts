@@ -1,4 +1,4 @@
-/** A fence from outside: power off, stop the instance, cut the network. It counts only once the read-back says so. */
+/** Fences a host from outside with configured commands, for example by powering it off or cutting its network. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run, type RunResult } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
@@ -21,7 +21,11 @@ export interface CommandFenceReport {
 
 const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
 
-/** Isolates the host, unless the read-back says that it is; throws FENCE_UNPROVEN unless the read-back exits 0 in time. */
+/**
+ * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
+ *
+ * @throws FENCE_UNPROVEN if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s).
+ */
 export async function commandFence(options: CommandFence): Promise<CommandFenceReport> {
   const begun = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
@@ -34,7 +38,7 @@ export async function commandFence(options: CommandFence): Promise<CommandFenceR
   const before = await readBack(options)
   if (before.exitCode === 0) return report('already', before)
   let why = ''
-  // What it says of itself proves nothing either way: only the read-back does.
+  // The exit code of `isolate` is not conclusive either way. Only `readBack` decides.
   await run(commandOf(options.isolate), { signal: options.signal, timeoutMs }).catch((error: unknown) => {
     why = messageOf(error)
   })
@@ -60,7 +64,7 @@ export async function commandFence(options: CommandFence): Promise<CommandFenceR
   return report('now', proved)
 }
 
-/** Takes the isolation back, where the config says how. */
+/** Ends the isolation with the `release` command, if configured. */
 export async function releaseCommandFence({ release, signal }: CommandFence): Promise<void> {
   if (release) await run(commandOf(release), { signal, timeoutMs: 60_000 })
 }

@@ -1,4 +1,4 @@
-/** The name servers that clients' resolvers ask in the end: which they are, and what they all say. */
+/** Queries name servers directly, and confirms that the authoritative servers of a zone return a changed record. */
 import { lookup } from 'node:dns/promises'
 import { isIP } from 'node:net'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
@@ -7,10 +7,10 @@ import { addressSets, values } from './dig.ts'
 import { formatServer, parseServer } from './names.ts'
 import { type Confirmation, describeState, type RecordState, sameState } from './traffic.ts'
 
-/** So often in a row a server may fail to answer before it counts as one that answers nobody. */
+/** Number of consecutive failed queries after which a server counts as down. */
 const SILENT_AFTER = 3
 
-/** The primary and every NS of its zone whose address can be found, as `address:port`, each once. */
+/** Returns the primary name server and every resolvable NS of the zone, as `address:port` without duplicates. */
 export async function authoritativeServers(primary: string, zone: string, signal: AbortSignal): Promise<string[]> {
   const own = parseServer(primary)
   const ownAddress = isIP(own.host)
@@ -23,12 +23,12 @@ export async function authoritativeServers(primary: string, zone: string, signal
   for (const name of await values(primary, zone, 'NS', signal)) {
     for (const address of await addressesOf(primary, name, signal)) addresses.add(address)
   }
-  // The zone may list the primary under the port that the world uses: it is asked once, as it is configured.
+  // The zone may also list the primary, implicitly on port 53. Query it only once, at its configured address.
   addresses.delete(ownAddress)
   return [primary, ...[...addresses].map((address) => formatServer(address, 53))]
 }
 
-/** The zone's own records first: during a disaster the system's resolver may be gone. */
+/** Prefers the zone's own records, because the system resolver may be down during a disaster. */
 async function addressesOf(primary: string, name: string, signal: AbortSignal): Promise<string[]> {
   const inZone = await values(primary, name, 'A', signal).catch(() => [])
   if (inZone.length > 0) return inZone
@@ -47,8 +47,10 @@ interface Asked {
 }
 
 /**
- * Asks all servers until each gives the wanted answer. A server that gives no answer at all is no reason to wait, since
- * it keeps nobody on the old side (it may well have died with it), except for the `required` ones.
+ * Polls the servers until each returns `wanted`. Skips a server that is down unless it is `required`, because it cannot direct clients to
+ * the old site and may have failed with that site.
+ *
+ * @throws TRAFFIC_UNCONFIRMED after `timeoutMs`.
  */
 export async function confirmOn(
   servers: string[],

@@ -1,4 +1,3 @@
-/** Asks one name server, by dig: it shows TTLs and the server's own verdict, which Node's resolver hides. */
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { absolute, parseServer, plainName } from './names.ts'
@@ -16,8 +15,8 @@ interface Answer {
 }
 
 /**
- * The sets at the name that decide where clients go, as this server has them: A, AAAA or CNAME. Throws
- * TRAFFIC_UNCONFIRMED where it gives no answer or no good one.
+ * Returns the A, AAAA and CNAME record sets of a name from one server.
+ * @throws TRAFFIC_UNCONFIRMED if the server does not answer or returns an error.
  */
 export async function addressSets(server: string, name: string, signal: AbortSignal): Promise<RecordSet[]> {
   const answers = await ask(server, name, ADDRESS_TYPES, signal)
@@ -25,28 +24,32 @@ export async function addressSets(server: string, name: string, signal: AbortSig
   return ['A', 'AAAA', 'CNAME'].flatMap((type) => {
     const these = own.filter((answer) => answer.type === type)
     const [first] = these
-    // An alias of names is in the answers to both questions.
+    // A CNAME appears in the answers to both the A and the AAAA query.
     return first ? [{ type, ttl: first.ttl, values: [...new Set(these.map(({ value }) => value))].sort() }] : []
   })
 }
 
-/** The values of one type at the name, without its TTL. */
+/** Returns the values of one record type for a name. */
 export async function values(server: string, name: string, type: string, signal: AbortSignal): Promise<string[]> {
   const answers = await ask(server, name, [type], signal)
   return answers.filter((answer) => answer.type === type).map(({ value }) => value)
 }
 
-/** Types at the name beside which no CNAME can stand, as far as the server shows them: some answer ANY with less. */
+/**
+ * Returns the record types of a name that cannot coexist with a CNAME. The list may be incomplete, because some servers give minimal
+ * answers to ANY.
+ */
 export async function typesBesideCname(server: string, name: string, signal: AbortSignal): Promise<string[]> {
   const answers = await ask(server, name, ['ANY'], signal)
   const own = answers.filter(({ owner }) => owner === plainName(name)).map(({ type }) => type)
   return [...new Set(own)].filter((type) => !['A', 'AAAA', 'CNAME', 'RRSIG', 'NSEC', 'HINFO'].includes(type))
 }
 
+/** Queries one server with dig, which shows the TTLs and the response status that the Node.js resolver hides. */
 async function ask(server: string, name: string, types: readonly string[], signal: AbortSignal): Promise<Answer[]> {
   const { host, port } = parseServer(server)
   const questions = types.flatMap((type) => [absolute(name), type])
-  // -r: the user's own .digrc does not count. No recursion: what the server itself has, not what it could find out.
+  // `-r` ignores the user's .digrc. `+norecurse` returns only the server's own data.
   const args = ['-r', `@${host}`, '-p', String(port), '+time=2', '+tries=2', '+norecurse', '+noall', '+comments', '+answer', ...questions]
   const { stdout, exitCode } = await run({ program: 'dig', args }, { signal, timeoutMs: 20_000, accept: [0, NO_REPLY] })
   const verdicts = [...stdout.matchAll(/status: ([A-Z]+)/g)].map(([, status]) => status)

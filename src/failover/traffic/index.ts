@@ -1,13 +1,14 @@
-/** The traffic of a failover group, made from its config. */
+/** Selects the DNS provider of a failover group. */
 import type { TrafficConfig } from '../../config/schema.ts'
 import type { Traffic } from './traffic.ts'
 
+/** Loads and creates the RFC 2136 or Route 53 provider for a group's `traffic` configuration. */
 export async function createTraffic(config: TrafficConfig): Promise<Traffic> {
   if (config.type === 'rfc2136') {
     const { createRfc2136 } = await import('./rfc2136.ts')
     return createRfc2136(config)
   }
-  // The SDK is large: only who uses it loads it.
+  // Loaded lazily, because the AWS SDK is large.
   const { createRoute53 } = await import('./route53.ts')
   return createRoute53(config)
 }

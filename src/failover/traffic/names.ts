@@ -1,18 +1,17 @@
-/** Names, addresses and servers as they are written in configs, zone files and answers. */
 import { isIP } from 'node:net'
 import { HoldfastError } from '../../core/errors.ts'
 
-/** Lower case, without the dot at the end: two spellings of one name are equal. */
+/** Converts a DNS name to lower case and removes the trailing dot, so that names can be compared. */
 export function plainName(name: string): string {
   return name.toLowerCase().replace(/\.$/, '')
 }
 
-/** With the dot at the end: nothing is added to it by search lists or the zone. */
+/** Returns the name with a trailing dot, so that no search domain or zone is appended. */
 export function absolute(name: string): string {
   return `${plainName(name)}.`
 }
 
-/** The record type that holds an address, and its spelling there: CNAME for a host name. */
+/** Returns the record type and canonical value for an address: A or AAAA for an IP address, and CNAME for a host name. */
 export function recordFor(address: string): { type: 'A' | 'AAAA' | 'CNAME'; value: string } {
   const family = isIP(address)
   if (family === 4) return { type: 'A', value: address }
@@ -20,7 +19,10 @@ export function recordFor(address: string): { type: 'A' | 'AAAA' | 'CNAME'; valu
   return { type: 'CNAME', value: absolute(address) }
 }
 
-/** `10.0.0.53`, `10.0.0.53:5353`, `[fd00::53]:53`, `ns1.example.com:53`; port 53 where none is named. */
+/**
+ * Parses a name server address such as `10.0.0.53`, `[fd00::53]:53` or `ns1.example.com:5353`. The default port is 53.
+ * @throws CONFIG_INVALID if the address is malformed.
+ */
 export function parseServer(server: string): { host: string; port: number } {
   const found = /^(?:\[([0-9a-fA-F:.]+)\]|([^:[\]\s]+))(?::(\d{1,5}))?$/.exec(server)
   const host = found?.[1] ?? found?.[2]
@@ -35,6 +37,7 @@ export function parseServer(server: string): { host: string; port: number } {
   return { host, port: Number(found?.[3] ?? 53) }
 }
 
+/** Formats `host:port`, with brackets around an IPv6 address. */
 export function formatServer(host: string, port: number): string {
   return isIP(host) === 6 ? `[${host}]:${port}` : `${host}:${port}`
 }

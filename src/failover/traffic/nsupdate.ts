@@ -1,4 +1,3 @@
-/** One dynamic update (RFC 2136), by nsupdate: all of it happens, and only if the name is as expected, or nothing does. */
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { absolute, parseServer } from './names.ts'
@@ -12,7 +11,7 @@ export interface UpdateServer {
 
 const TYPES = ['A', 'AAAA', 'CNAME']
 
-/** Replaces the sets, if they are `from`. `lost` where the name was something else by then: nothing was changed. */
+/** Atomically replaces the record sets if they still equal `from`. Returns `lost` and changes nothing if they differ. */
 export async function replace(target: UpdateServer, from: RecordState, to: RecordSet[], signal: AbortSignal): Promise<'applied' | 'lost'> {
   const name = absolute(from.record)
   return send(target, from.record, signal, [
@@ -22,12 +21,12 @@ export async function replace(target: UpdateServer, from: RecordState, to: Recor
   ])
 }
 
-/** Whether the server takes updates with this key: one that has a condition, and changes nothing. Throws where it does not. */
+/** Throws if the server rejects updates with this key. Sends an update that has only a prerequisite and changes nothing. */
 export async function tryKey(target: UpdateServer, signal: AbortSignal): Promise<void> {
   await send(target, target.zone, signal, [`prereq yxdomain ${absolute(target.zone)}`])
 }
 
-// All values of a set in one condition: it holds only for exactly these.
+// The server compares all `yxrrset` values of a type as one set, so the prerequisite holds only for exactly these values.
 function prerequisites(name: string, type: string, sets: RecordSet[]): string[] {
   const set = sets.find((one) => one.type === type)
   return set ? set.values.map((value) => `prereq yxrrset ${name} ${type} ${value}`) : [`prereq nxrrset ${name} ${type}`]
@@ -36,12 +35,12 @@ function prerequisites(name: string, type: string, sets: RecordSet[]): string[] 
 async function send(target: UpdateServer, record: string, signal: AbortSignal, lines: string[]): Promise<'applied' | 'lost'> {
   const { host, port } = parseServer(target.server)
   const { name, algorithm, secret } = checkedKey(target.key)
-  // The key goes in by stdin: arguments and key files could be read by others.
+  // Pass the key on stdin, because other users could read arguments and key files.
   const key = `key ${algorithm}:${absolute(name)} ${secret}`
   const change = [`server ${host} ${port}`, `zone ${absolute(target.zone)}`, ...lines]
   for (const line of change)
     if (/[\n\r;"]/.test(line)) throw new HoldfastError('CONFIG_INVALID', `Cannot use "${line}" in a DNS update`, { object: record })
-  // By TCP: a lost packet is sent again by the kernel, not as a second update.
+  // `-v` uses TCP, so that a lost packet does not cause a second update.
   const { exitCode, stderr } = await run(
     { program: 'nsupdate', args: ['-v', '-t', '10'], stdin: [key, ...change, 'send', 'quit', ''].join('\n') },
     { signal, timeoutMs: 30_000, accept: [0, 1, 2] },
@@ -52,7 +51,7 @@ async function send(target: UpdateServer, record: string, signal: AbortSignal, l
   throw refusal(said, target, record)
 }
 
-/** A malformed key is refused here: nsupdate would repeat it in its message. */
+/** Rejects a malformed key before nsupdate sees it, because nsupdate would print the secret in its error message. */
 function checkedKey(key: UpdateServer['key']): UpdateServer['key'] {
   const problem = (what: string) => new HoldfastError('CONFIG_INVALID', `the DNS update key ${what}`, { object: 'traffic.key' })
   if (!/^[\w.-]+$/.test(key.name)) throw problem(`"${key.name}" has an invalid name`)

@@ -1,4 +1,3 @@
-/** Route 53 record sets as data: what a move makes of them, and the batch that leads there. Pure. */
 import type { Change, ResourceRecordSet } from '@aws-sdk/client-route-53'
 import { isIP } from 'node:net'
 import type { Route53Config } from '../../config/schema.ts'
@@ -12,7 +11,7 @@ export function isAddressSet(set: ResourceRecordSet): set is AddressSet {
   return set.Name !== undefined && (set.Type === 'A' || set.Type === 'AAAA' || set.Type === 'CNAME')
 }
 
-/** Route 53 writes `*` and other unusual characters of a name as octal codes. */
+/** Decodes the octal escapes that Route 53 uses for `*` and other special characters in names. */
 export function unescapeName(name: string): string {
   return plainName(name.replace(/\\(\d{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8))))
 }
@@ -21,7 +20,7 @@ export function toState(record: string, sets: AddressSet[]): RecordState {
   return { record, sets: sets.map(toRecordSet) }
 }
 
-/** The sets of a state that came from this service, as it had them. */
+/** Returns the original Route 53 record sets that a state was built from. */
 export function exactSets({ sets }: RecordState): AddressSet[] {
   return sets.map(({ exact }) => exact as unknown as AddressSet)
 }
@@ -35,7 +34,7 @@ function toRecordSet(set: AddressSet): RecordSet {
   return { type: set.Type, ...(set.TTL === undefined ? {} : { ttl: Number(set.TTL) }), values: values.sort(), exact }
 }
 
-/** True where Route 53 answers the same by both, however they are written. */
+/** Returns true if both lists are equivalent, regardless of order and the spelling of names. */
 export function sameSets(a: AddressSet[], b: AddressSet[]): boolean {
   const text = (sets: AddressSet[]) => JSON.stringify(sets.map(canonical).sort())
   return text(a) === text(b)
@@ -52,8 +51,8 @@ function canonical(set: AddressSet): string {
 }
 
 /**
- * What the name has once it points to the site: one set of the configured type, and what decides between several sets
- * (identifier, weight, failover role, health check, …) as it was. An alias for IPv6 beside it moves with it.
+ * Builds the record sets that point the name to a site. Preserves routing attributes such as the identifier, weight, failover role and
+ * health check. An existing IPv6 alias moves together with the IPv4 alias.
  */
 export function wantedSets(config: Route53Config, to: Destination, previous: AddressSet[]): AddressSet[] {
   const value = config.values?.[to.site] ?? to.address
@@ -105,13 +104,15 @@ function routingOf({ record, setIdentifier, weight }: Route53Config, previous: A
   return { ...kept, ...(setIdentifier ? { SetIdentifier: setIdentifier } : {}), ...(weight === undefined ? {} : { Weight: weight }) }
 }
 
-/** One batch, which Route 53 applies whole or not at all: UPSERT within a type; another type is a DELETE and a CREATE. */
+/**
+ * Builds the changes for one atomic batch. A set of the same type is updated with UPSERT, and a change of type is a DELETE and a CREATE.
+ */
 export function changeBatch(from: AddressSet[], to: AddressSet[]): Change[] {
   const matches = (a: AddressSet) => (b: AddressSet) => a.Type === b.Type && a.SetIdentifier === b.SetIdentifier
   const gone = from.filter((set) => !to.some(matches(set)))
   return [
     ...gone.map((ResourceRecordSet): Change => ({ Action: 'DELETE', ResourceRecordSet })),
-    // CREATE, not UPSERT, where there should be none yet: it fails if somebody else made one meanwhile.
+    // Use CREATE for a new set, because it fails if the set was created concurrently.
     ...to.map((ResourceRecordSet): Change => ({ Action: from.some(matches(ResourceRecordSet)) ? 'UPSERT' : 'CREATE', ResourceRecordSet })),
   ]
 }

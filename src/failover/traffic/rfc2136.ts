@@ -1,6 +1,7 @@
 /**
- * Traffic by a DNS record that is changed with a signed dynamic update (RFC 2136): bind9, Knot, PowerDNS and others.
- * Each change is compare-and-set on the server, so that a straggler of an older run cannot move the record again.
+ * DNS provider that changes a record with signed dynamic updates (RFC 2136), as supported by BIND 9, Knot and PowerDNS.
+ *
+ * Each change is a compare-and-set on the server, so that a stale attempt of an older run cannot move the record again.
  */
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
@@ -73,7 +74,7 @@ export function createRfc2136(config: Rfc2136Config): Traffic {
   }
 }
 
-/** True where this call made the change, false where another had made the same. */
+/** Applies the change. Returns true if this call made it, and false if another call had made the same change. */
 async function apply(config: Rfc2136Config, name: string, found: RecordState, { wanted, expected, signal }: Change): Promise<boolean> {
   if (expected && !sameState(found, expected)) throw conflict(name, expected, found)
   await roomForCname(config.server, wanted, signal)
@@ -82,7 +83,7 @@ async function apply(config: Rfc2136Config, name: string, found: RecordState, { 
   const now: RecordState = { record: wanted.record, sets: await addressSets(config.server, wanted.record, signal) }
   if (sameState(now, wanted)) return outcome === 'applied'
   if (outcome === 'lost' || now.sets.length > 0) throw conflict(name, outcome === 'lost' ? found : wanted, now)
-  // A server drops a CNAME silently where other records stand at the name: it must not be left without an address.
+  // A server silently drops a CNAME if the name has other records. Restore the old records, so that the name keeps an address.
   await replace(server, now, found.sets, signal)
   throw new HoldfastError(
     'SOURCE_UNFIT',

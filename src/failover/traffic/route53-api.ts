@@ -1,4 +1,3 @@
-/** The five calls of Route 53 that moving a record needs, with errors in Holdfast's words. */
 import {
   type Change,
   ChangeResourceRecordSetsCommand,
@@ -17,13 +16,13 @@ import { type AddressSet, isAddressSet, unescapeName } from './record-sets.ts'
 const POLL_MS = 1_000
 
 export interface Route53Api {
-  /** Sets of A, AAAA and CNAME at the record's name, with the configured identifier where there is one. */
+  /** Lists the A, AAAA and CNAME sets of the record, filtered by `setIdentifier` if configured. */
   list(signal: AbortSignal): Promise<AddressSet[]>
-  /** All or nothing; gives the id to ask for. */
+  /** Submits an atomic change batch and returns its ID. */
   change(changes: Change[], signal: AbortSignal): Promise<string>
   /** Resolves once every name server of Route 53 has the change. */
   awaitInsync(id: string, options: { signal: AbortSignal; timeoutMs: number }): Promise<void>
-  /** The servers that the world asks; none for a private zone. */
+  /** Returns the zone's public name servers, or an empty list for a private zone. */
   publicServers(signal: AbortSignal): Promise<string[]>
 }
 
@@ -47,7 +46,7 @@ export function route53Api(config: Route53Config): Route53Api {
   }
 }
 
-/** A client for one step: what a secret refers to may be renewed between two. */
+/** Creates a new client for each call, because the credentials may be rotated between calls. */
 async function withClient<T>(config: Route53Config, send: (client: Route53Client) => Promise<T>): Promise<T> {
   const { accessKeyId, secretAccessKey, region, endpoint } = config
   const credentials =
@@ -80,7 +79,7 @@ async function list(client: Route53Client, { zone, record, setIdentifier }: Rout
     const sets = page.ResourceRecordSets ?? []
     const own = sets.filter((set) => unescapeName(set.Name ?? '') === plainName(record))
     found.push(...own.filter(isAddressSet))
-    // Names come in order: the first other one ends it.
+    // Results are sorted by name, so stop at the first other name.
     if (own.length < sets.length || !page.IsTruncated) break
     from = {
       StartRecordName: page.NextRecordName,

@@ -1,6 +1,7 @@
 /**
- * Traffic by a Route 53 record: one batch, then INSYNC, then the record set read back. Route 53 has no conditional
- * UPSERT: a set is compared right before it is changed; one that appears or goes, the service itself compares.
+ * DNS provider for Amazon Route 53. It submits one change batch, waits for INSYNC and reads the record back.
+ *
+ * Route 53 has no conditional UPSERT, so an existing set is compared just before it is changed. Route 53 checks CREATE and DELETE itself.
  */
 import type { Route53Config } from '../../config/schema.ts'
 import { confirmOn } from './authoritative.ts'
@@ -42,7 +43,7 @@ export function createRoute53(config: Route53Config): Traffic {
     const previous = expected ?? toState(record, found)
     const changed = !sameSets(found, wanted)
     if (changed && expected && !sameSets(found, exactSets(expected))) throw conflict(name, expected, toState(record, found))
-    // What an earlier, broken off call changed has an id that nobody knows any more: the same again gives a new one.
+    // The change ID of an interrupted attempt is lost. Submit the same change again to get an ID to wait for.
     const changes = changed || !sameSets(exactSets(previous), wanted) ? changeBatch(found, wanted) : []
     const insync = changes.length > 0 ? await carryOut(api, changes, limits) : []
     const confirmation = await readBack(config, api, name, wanted, limits)
@@ -96,7 +97,10 @@ async function readBack(config: Route53Config, api: Route53Api, name: string, wa
   return { confirmedBy: ['route53 record set', ...asked.confirmedBy], silent: asked.silent }
 }
 
-/** Only where their answer must be the set itself: not for an alias, and not for one of several sets. */
+/**
+ * Confirms the record on the zone's public name servers. Skips aliases and sets with a routing policy, because their DNS answers can differ
+ * from the set.
+ */
 async function askTheWorldsServers(
   config: Route53Config,
   api: Route53Api,
@@ -104,7 +108,7 @@ async function askTheWorldsServers(
   { signal, timeoutMs = CONFIRM_MS }: Limits,
 ): Promise<Confirmation> {
   const plain = config.recordType !== 'ALIAS' && config.setIdentifier === undefined && !wanted.sets.some(({ ttl }) => ttl === undefined)
-  // Another endpoint than AWS is an API without name servers.
+  // A custom endpoint is an API without name servers.
   const servers = plain && !config.endpoint ? await api.publicServers(signal) : []
   return confirmOn(servers, wanted, { signal, timeoutMs, required: [] })
 }

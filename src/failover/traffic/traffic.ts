@@ -1,23 +1,23 @@
 /**
- * How clients find the primary, as promises. Everything here is plain data, so that it travels between activities and
- * stands in the history; nothing of it is secret. Errors: TRAFFIC_CONFLICT (the record is neither as it was nor as it
- * should be: nothing was changed), TRAFFIC_DENIED, TRAFFIC_UNCONFIRMED (may succeed when it is tried again).
+ * The DNS provider interface, and helpers for record states and DNS names.
+ *
+ * Record states and reports are plain data without secrets, because they pass between activities and are stored in workflow histories.
  */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Finding } from '../../drivers/driver.ts'
 
-/** The values of one type at the name. */
+/** The records of one type for a name. */
 export interface RecordSet {
   type: string
-  /** An alias has none. */
+  /** TTL in seconds. Missing for a Route 53 alias. */
   ttl?: number
   /** Sorted. */
   values: string[]
-  /** The set as its service has it, where it knows more than the above. */
+  /** The provider's own representation, if it has additional attributes. */
   exact?: Record<string, unknown>
 }
 
-/** Every set at the name that decides where clients go; none where the name does not exist. */
+/** All A, AAAA and CNAME sets of a name. `sets` is empty if the name does not exist. */
 export interface RecordState {
   record: string
   sets: RecordSet[]
@@ -29,58 +29,70 @@ export interface Destination {
 }
 
 export interface Confirmation {
-  /** Who gave the new answer: name servers as `address:port`, or the service's own word. */
+  /** Sources that confirmed the change: name servers as `address:port`, or a status of the provider such as `route53 INSYNC`. */
   confirmedBy: string[]
-  /** Name servers that gave no answer to anybody who asked: they keep nobody on the old side. */
+  /** Name servers that did not answer. They cannot direct clients to the old site. */
   silent: string[]
 }
 
 export interface TrafficReport extends Confirmation {
-  /** False where the record was already as it should be. */
+  /** False if the record already had the requested value. */
   changed: boolean
   previous: RecordState
   now: RecordState
   seconds: number
-  /** Resolvers may go on giving the old answer until then. Waited out beside the plan: new answers are good at once. */
+  /**
+   * Time (ISO 8601) until which resolvers may return the cached old answer. The failover continues meanwhile, because new answers work
+   * immediately.
+   */
   oldAnswersUntil: string
 }
 
 export interface MoveOptions {
   signal: AbortSignal
-  /** The state to change from, as `current` gave it to an earlier step; what is found by default. */
+  /** The expected state, as returned by `current` in an earlier step. Defaults to the record's present state. */
   previous?: RecordState
-  /** How long the authoritative servers may take. */
+  /** How long to wait for the authoritative servers. */
   timeoutMs?: number
 }
 
+/**
+ * Reads and changes the DNS record through which clients find the primary.
+ *
+ * Methods throw TRAFFIC_CONFLICT if the record has neither the expected nor the requested value, TRAFFIC_DENIED if access is refused, and
+ * TRAFFIC_UNCONFIRMED if a retry may succeed.
+ */
 export interface Traffic {
   /** For messages: `rfc2136 db.example.com on 10.0.0.53:53`. */
   readonly name: string
-  /** The record as it is. Asked for before `move` and kept, it makes the undo exact however often `move` runs. */
+  /** Returns the present state of the record. Save it before `move`, so that `undo` is exact even if `move` is retried. */
   current(options: { signal: AbortSignal }): Promise<RecordState>
-  /** Whether the record could be changed now, without changing anything. A failed finding is a result, not an error. */
+  /** Checks whether the record could be changed, without changing it. Failures are returned as results. */
   precheck(options: { signal: AbortSignal }): Promise<Finding[]>
-  /** Points the record, and nothing else at the name, to the site; returns once the authoritative servers say so. May run twice. */
+  /** Points the record to the site and waits for the authoritative servers. Other record types of the name stay unchanged. Idempotent. */
   move(to: Destination, options: MoveOptions): Promise<TrafficReport>
-  /** Waits until the authoritative servers give the site's answer. Changes nothing. */
+  /** Waits until the authoritative servers return the site's address. Read-only. */
   confirm(to: Destination, options: { signal: AbortSignal; timeoutMs?: number }): Promise<Confirmation>
-  /** Puts back exactly what was, also where that is nothing. With `expected` only if the record is still as `move` left it. May run twice. */
+  /**
+   * Restores `previous` exactly, and deletes the record if `previous` is empty. With `expected`, only if the record still has that state.
+   * Idempotent.
+   */
   undo(previous: RecordState, options: { signal: AbortSignal; expected?: RecordState; timeoutMs?: number }): Promise<TrafficReport>
 }
 
-/** True where both give every client the same answers. */
+/** Returns true if both states have the same types, TTLs and values. */
 export function sameState(a: RecordState, b: RecordState): boolean {
   const text = ({ sets }: RecordState) => JSON.stringify(sets.map(({ type, ttl, values }) => [type, ttl ?? null, values]).sort())
   return text(a) === text(b)
 }
 
-/** `A 10.0.0.1 (30 s)`, for messages. */
+/** Formats a state for messages, such as `A 10.0.0.1 (30 s)`. */
 export function describeState({ sets }: RecordState): string {
   if (sets.length === 0) return 'nothing'
   return sets.map(({ type, ttl, values }) => `${type} ${values.join(' ')}${ttl === undefined ? '' : ` (${ttl} s)`}`).join(', ')
 }
 
-/** Seconds since a moment of performance.now(), to the millisecond. */
+/** Returns the seconds since a `performance.now()` value, with millisecond precision. */
 export function secondsSince(startedAt: number): number {
   return Math.round(performance.now() - startedAt) / 1000
 }
@@ -93,7 +105,7 @@ export function oldAnswersUntil(previous: RecordState, changed: boolean): string
   return new Date(Date.now() + Math.max(0, ...ttls) * 1000).toISOString()
 }
 
-/** The error for a record that is neither what it was nor what it should become. */
+/** Builds the error for a record that has neither the expected nor the requested value. */
 export function conflict(name: string, expected: RecordState, found: RecordState): HoldfastError {
   return new HoldfastError(
     'TRAFFIC_CONFLICT',
@@ -102,7 +114,7 @@ export function conflict(name: string, expected: RecordState, found: RecordState
   )
 }
 
-/** One look of a precheck: what it found, or why it could not. */
+/** Runs one precheck and turns its result or error into a `Finding`. Only a cancellation is rethrown. */
 export async function finding(name: string, look: () => Promise<string>): Promise<Finding> {
   try {
     return { name, ok: true, detail: await look() }

@@ -2,17 +2,18 @@
 import type { Message } from '../../contract/notify.ts'
 import { bodyOf, headline, oneLine } from '../text.ts'
 
-/** Slack reads `<!channel>` and `<http://…|text>` only where these three stand as they are. */
+/** Escapes the three characters that Slack needs to interpret `<!channel>` and `<http://…|text>`. */
 const escaped = (text: string): string => text.replaceAll('&', '&amp;').replaceAll('<', '&lt;').replaceAll('>', '&gt;')
-/** Programs that take the same webhooks call everybody for a bare word: a joiner inside of it keeps them quiet. */
+/** Slack-compatible services treat a bare `@channel` as a mention. A word joiner after the `@` prevents that. */
 const quiet = (text: string): string => text.replace(/@(?=(channel|here|everyone|all)\b)/gi, '@\u2060')
 
+/** Returns the request body for a Slack-compatible webhook. */
 export const slackBody = (message: Message): object => ({
   text: quiet(escaped(`${headline(message)}\n\n${bodyOf(message)}`)),
   mrkdwn: false,
 })
 
-/** The documented shape: docs/notifications.md. */
+/** Returns the request body for a generic webhook, as documented in docs/notifications.md. */
 export function webhookBody(message: Message): object {
   const { event, key, title, what, openedAt, endedAt, customers } = message
   const common = { event, thread: key, title: oneLine(title), what: oneLine(what), openedAt, ...(endedAt !== undefined && { endedAt }) }
@@ -23,7 +24,7 @@ export function webhookBody(message: Message): object {
 
 const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const
 
-/** The thread is the key by which PagerDuty finds the incident that a later event belongs to. */
+/** Returns a PagerDuty event. The thread key is the `dedup_key`, which links later events to the same incident. */
 export function pagerdutyBody(message: Message, routingKey: string): object {
   const { event, key, severity, link, id } = message
   const about = { routing_key: routingKey, dedup_key: key }
@@ -44,7 +45,7 @@ export function pagerdutyBody(message: Message, routingKey: string): object {
 
 const NTFY_PRIORITY = { P1: 5, P2: 4, P3: 3, P4: 2 } as const
 
-/** As JSON, since headers take one line only. The thread is a tag of each of its messages. */
+/** Returns an ntfy message. It uses JSON because ntfy's headers allow only one line. The thread key becomes a tag. */
 export function ntfyBody(message: Message, topic: string): object {
   const { event, key, severity, link } = message
   return {

@@ -1,4 +1,4 @@
-/** E-mail by SMTP, as plain text: nothing in it can be markup. */
+/** Sends notifications by SMTP. Messages are plain text, so their content cannot inject markup. */
 import { createTransport } from 'nodemailer'
 import type { EmailConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
@@ -8,10 +8,15 @@ import { bodyOf, subjectOf } from '../text.ts'
 
 const TIMEOUT_MS = 10_000
 const SUBMISSION = 587
-/** TLS from the first byte; every other port begins in the clear and is upgraded. */
+/** The port for implicit TLS. All other ports use STARTTLS. */
 const TLS_PORT = 465
 
-/** Resolves with what was lacking: recipients that the server did not take. */
+/**
+ * Sends a message. Returns a warning if the server rejected some of the recipients.
+ *
+ * @throws RECEIVER_UNREACHABLE if a retry may succeed.
+ * @throws MESSAGE_REFUSED if the failure is permanent.
+ */
 export async function sendEmail(channel: EmailConfig, message: Message): Promise<string | undefined> {
   const { server, user, password, tls, from, to } = channel
   const [host = '', port = SUBMISSION] = server.split(':')
@@ -34,7 +39,7 @@ export async function sendEmail(channel: EmailConfig, message: Message): Promise
       to,
       ...threadOf(from, message),
       text: bodyOf(message),
-      // Nobody's holiday notice answers to it.
+      // Suppresses automatic replies such as out-of-office notices.
       headers: { 'Auto-Submitted': 'auto-generated' },
     })
     return rejected.length === 0 ? undefined : `${server} does not take mail for ${rejected.join(', ')}`
@@ -45,7 +50,10 @@ export async function sendEmail(channel: EmailConfig, message: Message): Promise
   }
 }
 
-/** The same try twice has the same id, so that a mailbox shows it once; mail programs keep what refers to the first in one thread. */
+/**
+ * Message IDs are deterministic, so that a mailbox shows a retried message once. Later messages reference the first, so that mail clients
+ * thread them.
+ */
 function threadOf(from: string, message: Message) {
   const domain = /@([\w.-]+)/.exec(from)?.[1] ?? 'holdfast'
   const first = `<${message.key}@${domain}>`
@@ -57,7 +65,7 @@ function threadOf(from: string, message: Message) {
 
 function failureOf(error: unknown, server: string): HoldfastError {
   const { responseCode = 0, code } = error as { responseCode?: number; code?: string }
-  // From 500 on the server will say the same again; without TLS or the right password, too.
+  // SMTP codes from 500, authentication errors and TLS errors are permanent.
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'
   const message = `${server} did not take the mail: ${messageOf(error)}`
   return new HoldfastError(isFinal ? 'MESSAGE_REFUSED' : 'RECEIVER_UNREACHABLE', message, { object: server, cause: error })

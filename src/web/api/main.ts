@@ -1,4 +1,4 @@
-/** The HTTP API with its description: one list of routes serves both. */
+/** Implements the HTTP API. The route schemas also generate its OpenAPI description. */
 import swagger from '@fastify/swagger'
 import swaggerUi from '@fastify/swagger-ui'
 import type { FastifyInstance } from 'fastify'
@@ -9,6 +9,7 @@ import { addBackupRoutes } from './backups.ts'
 import { addRunRoutes } from './runs.ts'
 import { addStartRoutes } from './start.ts'
 
+/** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
 export async function addApi(server: FastifyInstance, parts: WebParts): Promise<void> {
   server.setValidatorCompiler(validatorCompiler)
   server.setSerializerCompiler(serializerCompiler)

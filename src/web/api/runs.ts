@@ -70,7 +70,12 @@ const bodies: Partial<Record<Update, z.ZodObject>> = {
   attestFenced: withReason.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
 }
 
-/** What a person says to a run, by the name of the token. The second person proves who that is by a token, too. */
+/**
+ * Builds the input of an update, with the authenticated user as the actor. A second person is identified by `secondToken`.
+ *
+ * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
+ * @throws PERMISSION_DENIED if the second person is not an approver.
+ */
 export async function asSaid(
   { secondToken, ...said }: { secondToken?: string },
   { name: actor }: Person,
@@ -86,7 +91,7 @@ export async function asSaid(
   return { ...said, actor, secondPerson: second.name }
 }
 
-/** Values are names of the configuration, so nothing of them can end the quotes. */
+/** The filter schema allows no quotes in values, so they cannot inject into the query. */
 function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof filter>): Promise<RunSeen[]> {
   const wanted = [
     type === undefined ? SHOWN : `WorkflowType = '${type}'`,
@@ -99,9 +104,9 @@ function findRuns(client: Client, { source, group, type, before, limit }: z.outp
 
 const LOOK_MS = 1_000
 
-/** Writes each change until the run ends or nobody listens any more. */
+/** Streams each change of a run as a server-sent event, until the run ends or the client disconnects. */
 async function follow(client: Client, run: string, reply: FastifyReply): Promise<void> {
-  // One that does not exist is an ordinary answer.
+  // Check the run before the stream starts, so that an unknown ID gets a normal error response.
   await client.workflow.getHandle(run).describe()
   reply.hijack()
   const { raw } = reply

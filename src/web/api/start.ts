@@ -23,9 +23,10 @@ const headers = z.object({
     .describe('a request that is repeated with the same key gives the same run again'),
 })
 
-/** Filled in by who signed in. */
+/** Input fields that the server fills in from the authenticated user. */
 const PERSON = ['requestedBy', 'actor'] as const
 
+/** Registers a route that starts each workflow type, with the same input as in the Temporal UI. */
 export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebParts, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
@@ -35,7 +36,7 @@ export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebPart
     api.post(`/api/v1/admin/${kebab(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
       const key = request.headers['idempotency-key']
       const input = withPerson(type, request.body as Record<string, unknown>, request.person)
-      // Keys of two people never meet.
+      // Scope the key to the user, so that the keys of different users cannot collide.
       const idempotencyKey = key && JSON.stringify([request.person.name, key])
       const { workflowId } = await startRun(await client(), type, input, { idempotencyKey })
       const status = runPath(workflowId)
@@ -50,7 +51,7 @@ export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebPart
 const isPerson = (key: string): boolean => (PERSON as readonly string[]).includes(key)
 const personOf = (type: WorkflowType) => PERSON.filter((key) => key in WORKFLOWS[type].schema.shape)
 
-/** Whoever signed in is who asks: nobody names somebody else. */
+/** Sets the actor fields of a workflow input to the authenticated user, which prevents impersonation. */
 export const withPerson = (type: WorkflowType, input: Record<string, unknown>, { name }: Person): Record<string, unknown> => ({
   ...input,
   ...Object.fromEntries(personOf(type).map((key) => [key, name])),

@@ -1,4 +1,4 @@
-/** Forms that act. They work without JavaScript; `once` makes a second click the same request. */
+/** Renders the forms of the web UI. They work without JavaScript. */
 import { html } from 'ghtml'
 import { mayAct, roleToStart, roleToSteer, type Update } from '../../access/roles.ts'
 import type { Person } from '../../access/tokens.ts'
@@ -7,14 +7,17 @@ import { kebab, runPagePath } from '../paths.ts'
 
 export interface Act {
   person: Person
-  /** The same for a page that is shown once. */
+  /** The timestamp of the rendered page. It is part of the idempotency key, so a double click starts only one run. */
   once: string
 }
 
 const hidden = (fields: Record<string, string>): string[] =>
   Object.entries(fields).map(([name, value]) => html`<input type="hidden" name="${name}" value="${value}">`)
 
-/** Empty for whom it is not. `fields` is what the form asks for beside its button, as HTML. */
+/**
+ * Renders a form that starts a workflow, or an empty string if the user lacks the role. `input` becomes hidden fields, and `fields` is the
+ * HTML of the visible ones.
+ */
 export function startForm({ person, once }: Act, type: WorkflowType, button: string, input: Record<string, string>, fields = ''): string {
   if (!mayAct(person, roleToStart(type))) return ''
   return html`<form method="post" action="/start/${kebab(type)}">!${hidden({ ...input, once })}!${fields}<button>${button}</button></form>`
@@ -23,11 +26,11 @@ export function startForm({ person, once }: Act, type: WorkflowType, button: str
 export interface Decision {
   update: Update
   button: string
-  /** What only this button says. */
+  /** A form value that only this button submits. */
   said?: readonly [name: string, value: string]
 }
 
-/** One reason and a button for each decision that this person may take. `fields` are asked for beside the reason, as HTML. */
+/** Renders a form with a reason field and a button for each update that the user may send. `fields` is the HTML of additional inputs. */
 export function steerForm({ person }: Pick<Act, 'person'>, run: string, decisions: readonly Decision[], fields = ''): string {
   const buttons = decisions
     .filter(({ update }) => mayAct(person, roleToSteer(update)))
@@ -54,7 +57,7 @@ export function field(name: string, label: string, { type = 'text', required = f
   }`
 }
 
-/** One of several; the first is chosen. */
+/** Renders radio buttons, with the first one selected. */
 export const choices = (name: string, legend: string, all: readonly (readonly [value: string, label: string])[]): string =>
   html`<fieldset><legend>${legend}</legend>!${all.map(
     ([value, label], at) =>

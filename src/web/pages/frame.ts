@@ -5,14 +5,15 @@ import { moment, timeZone } from '../../core/readable.ts'
 
 export interface Frame {
   title: string
-  /** When what it shows was read. */
+  /** The time when the displayed data was read (ISO 8601). */
   at: string
-  /** Who looks; nobody has signed in yet where it is absent. */
+  /** The current user. Absent before sign-in. */
   person?: Person | undefined
-  /** Where changes are told; such a page is also loaded anew now and then without JavaScript. */
+  /** The URL of the event stream that triggers reloads. Without JavaScript, such a page reloads every 10 seconds. */
   events?: string
 }
 
+/** Wraps the HTML in `main` in the shared page layout. */
 export function page({ title, at, person, events }: Frame, main: string): string {
   return html`<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width,initial-scale=1"><title>${title} · Holdfast</title>

@@ -1,4 +1,4 @@
-/** A failover group: whether it can be switched, and the switch itself. */
+/** Renders the page of a failover group: its readiness, and the forms for failover and failback. */
 import { html } from 'ghtml'
 import { moment } from '../../core/readable.ts'
 import { runName } from '../../runs/name.ts'
@@ -34,7 +34,7 @@ export function groupFigures(group: GroupOverview): string {
   ])
 }
 
-/** What the checks found before a switch says nothing any more. */
+/** Returns the readiness label of a group. A check from before the last switch does not count. */
 export function readinessOf(group: GroupOverview): { health: Health; word: string } {
   const ready = isReady(group)
   if (ready === undefined) return { health: 'unknown', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
@@ -57,6 +57,7 @@ export const failingChecks = (group: GroupOverview): string[] =>
       ? (group.checked?.failing ?? []).map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
       : []
 
+/** Renders the complete page of a failover group. */
 export function groupPage(overview: Overview, group: GroupOverview, act: Act): string {
   const { group: name } = group
   const reason = field('reason', 'Reason', { required: true, hint: 'It stands in the record.' })

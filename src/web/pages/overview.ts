@@ -1,4 +1,4 @@
-/** The first screen: can everything be recovered, to which moment, what would be lost, what is wrong, what to press. */
+/** Renders the start page: the health of all sources and failover groups, pending decisions and recent runs. */
 import { html } from 'ghtml'
 import { runName } from '../../runs/name.ts'
 import type { GroupOverview, Waiting } from '../../state/groups.ts'
@@ -14,7 +14,7 @@ import { reasonParts, sourceFigures } from './source-parts.ts'
 
 const RUNS = 20
 
-/** Readable without JavaScript, and small with a hundred sources. */
+/** Renders the start page. It must work without JavaScript and stay small with 100 sources. */
 export function overviewPage(overview: Overview, act: Act): string {
   const { at, sources, groups, waiting, runs, failures, health, reasons, temporal } = overview
   const now = Date.parse(at)

@@ -1,4 +1,4 @@
-/** Pieces of pages. What comes from outside is escaped by `html`; `!${…}` takes what is HTML already. */
+/** Renders the page layout and shared HTML components. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
 import { html } from 'ghtml'
 import type { Health } from '../../state/health.ts'
 import { DAYS, type DayState, type RunSeen, type SourceOverview } from '../../state/overview.ts'
@@ -19,13 +19,16 @@ export const HEALTH_WORDS: Record<Health, string> = {
 
 export const badge = (health: Health): string => html`<b class="badge ${health}">${HEALTH_WORDS[health]}</b>`
 
-/** Terms with their values, which are HTML already. */
+/** Renders a definition list. The values must already be HTML. */
 export const figureList = (figures: readonly (readonly [term: string, value: string])[]): string =>
   html`<dl>!${figures.map(([term, value]) => html`<div><dt>${term}</dt><dd>!${value}</dd></div>`)}</dl>`
 
 export const command = (text: string): string => html`<code class="command" tabindex="0">${text}</code>`
 
-/** Days of one state that follow each other are one stroke, which its dashes part again: a hundred sources have to fit in a page. */
+/**
+ * Renders the daily backup history as a strip. Consecutive days with the same state share one dashed stroke, which keeps a page with 100
+ * sources small.
+ */
 export function dayStrip(days: readonly DayState[]): string {
   const strokes: Partial<Record<DayState, string>> = {}
   for (let at = 0; at < days.length; ) {
@@ -45,7 +48,7 @@ function dayWords(days: readonly DayState[]): string {
   return `last ${days.length} days: ${plural(count('verified') + count('backup'), 'day')} with a backup, ${failed === 0 ? 'none' : failed} with a failure`
 }
 
-/** The last three months, a column a week, today in the last one. */
+/** Renders the daily backup history as a calendar with one column per week, ending today. */
 export function calendar(days: readonly DayState[], now: number): string {
   const date = (index: number) => new Date(now - (days.length - 1 - index) * 86_400_000)
   const first = (date(0).getDay() + 6) % 7

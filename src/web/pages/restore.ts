@@ -1,4 +1,4 @@
-/** Restoring by a few choices: what, from when, and where to. Nothing is replaced before it was confirmed. */
+/** Renders the restore page of a source: a timeline, and forms to select the recovery point, the content and the target. */
 import { html } from 'ghtml'
 import type { Windows } from '../../core/planning.ts'
 import { bytes, moment, plural } from '../../core/readable.ts'
@@ -7,16 +7,17 @@ import { type Act, choices, field, startForm } from './forms.ts'
 import { page } from './frame.ts'
 import { timeline } from './timeline.ts'
 
+/** The data that the restore page shows. */
 export interface Restorable {
   source: string
   driver: string
   /** Newest first. */
   points: readonly PointSummary[]
-  /** Whether the driver restores a part of a recovery point by itself. */
+  /** True if the driver can restore individual parts of a recovery point. */
   hasParts: boolean
-  /** Of a source that archives its log. */
+  /** The point-in-time recovery windows, if the source archives WAL. */
   windows?: Windows | undefined
-  /** Why that is unknown. */
+  /** The error message if the windows could not be read. */
   windowProblem?: string | undefined
 }
 
@@ -25,7 +26,7 @@ const PLACES = [
   ['beside', 'To a new instance. The live system is not touched'],
   ['live', 'In place. You see what would be replaced, and confirm it, before anything happens'],
 ] as const
-/** What people call the parts of such a source. */
+/** The description of a source's parts, by driver. */
 const PARTS: Record<string, string> = {
   files: 'files or folders, like etc/nginx',
   bucket: 'keys or prefixes, like invoices/2026/',
@@ -36,6 +37,7 @@ const PARTS: Record<string, string> = {
   'postgres-events': 'lenses',
 }
 
+/** Renders the complete restore page. The forms appear only for users who may start a restore. */
 export function restorePage(restorable: Restorable, act: Act): string {
   const { source, points, windows, windowProblem } = restorable
   const main = html`<h1>Restore ${source}</h1>
@@ -75,7 +77,7 @@ const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string
   return `${moment(createdAt)}, ${state}, ${bytes(sizeBytes)}`
 }
 
-/** Any moment between a backup and the end of its log. */
+/** Renders the form for point-in-time recovery, with the available windows. */
 function momentPart(source: string, { windows, gaps }: Windows, act: Act): string {
   const whole = windows.filter(({ alone }) => !alone)
   if (whole.length === 0) return ''

@@ -1,4 +1,4 @@
-/** One run: what it waits for, how far it is, how it ended, and who decided what. */
+/** Renders the page of a run: pending decisions, progress, result and operator actions. */
 import { html } from 'ghtml'
 import type { Update } from '../../access/roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
@@ -24,6 +24,7 @@ const STATES: Record<string, string> = {
   TIMED_OUT: 'took too long and was ended',
 }
 
+/** Renders the complete page of a run. `temporalUi` is the URL of the run in the Temporal UI. */
 export function runPage(run: RunDescription, act: Act, temporalUi?: string): string {
   const { workflowId, type, startedAt, endedAt, view, viewProblem, progress = [], result } = run
   const at = new Date().toISOString()
@@ -84,7 +85,7 @@ function waitingPart(run: string, view: View, act: Act): string {
       button: BUTTONS[update] ?? update,
       ...(/Step$/.test(update) && { said: ['step', awaiting?.what ?? ''] as const }),
     })
-  // Only one of them needs a second person.
+  // `attestFenced` gets a separate form, because only that update needs a second person's token.
   const [alone, together] = [
     decisions.filter(({ update }) => update === 'attestFenced'),
     decisions.filter(({ update }) => update !== 'attestFenced'),
@@ -93,7 +94,10 @@ function waitingPart(run: string, view: View, act: Act): string {
   return html`<section class="waiting"><h2>Somebody has to decide</h2><ul>!${lines.map((line) => html`<li>${line}</li>`)}</ul>!${forms}</section>`
 }
 
-/** A restore in place is refused once, to say what it would replace: whoever has read that confirms it here. */
+/**
+ * Renders a failure. A restore in place or a deletion first fails with a description of its effect, and this section offers the form to
+ * confirm it.
+ */
 function failurePart({ type, input, failure }: RunDescription, act: Act): string {
   if (!failure) return ''
   const { code, message, next, fingerprint: confirm } = failure
@@ -105,11 +109,11 @@ function failurePart({ type, input, failure }: RunDescription, act: Act): string
   return html`<section class="waiting confirm"><h2>Confirm it, or leave it</h2>!${message.split('\n').map((line) => html`<p>${line}</p>`)}!${form || said}</section>`
 }
 
-/** The input of a run as the fields of a form, without who asked. */
+/** Converts the input of a run to form fields, without `requestedBy`. */
 const fieldsOf = ({ requestedBy: _, ...input }: Record<string, unknown>): Record<string, string> =>
   Object.fromEntries(Object.entries(input).map(([key, value]) => [key, typeof value === 'string' ? value : JSON.stringify(value)]))
 
-/** Comes first: the run has succeeded, and the rows are not back yet. */
+/** Renders the copy-back form. It appears above the result, because the run succeeded but the live database does not have the rows yet. */
 function copyBackPart(result: unknown, act: Act): string {
   const { source, instance, tables = [] } = (result ?? {}) as Partial<RestoreReport>
   const names = askedTables(tables)
@@ -120,14 +124,14 @@ function copyBackPart(result: unknown, act: Act): string {
   return html`<section class="waiting confirm"><h2>This run has not changed the live database</h2><ul>!${lines}</ul>!${form}</section>`
 }
 
-/** What was restored to a new instance runs until somebody ends it. */
+/** Renders the discard button. A restored instance keeps running until it is discarded. */
 function discardPart(result: unknown, act: Act): string {
   const { source, instance, target } = (result ?? {}) as Partial<RestoreReport>
   if (source === undefined || instance === undefined || target === 'live') return ''
   return startForm(act, 'discardInstance', 'Discard the new instance', { source, instance })
 }
 
-/** A command, also one behind a label as in `connect: psql …`, can be taken with one click. */
+/** Renders a result line. A command in it, as in `connect: psql …`, can be selected with one click. */
 function outcomeLine(line: string): string {
   const [, before, code] = /^([^:"]+: )?((?:psql|pg_dump|redis-cli|nats|holdfast) .+)$/s.exec(line) ?? []
   return code === undefined ? html`<p>${line}</p>` : html`<p>${before ?? ''}!${command(code)}</p>`

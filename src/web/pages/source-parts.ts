@@ -7,6 +7,7 @@ import type { SourceOverview } from '../../state/overview.ts'
 import { type Act, startForm } from './forms.ts'
 import { command, figureList } from './parts.ts'
 
+/** Renders the key figures of a source, for its own page and for the start page. */
 export function sourceFigures(source: SourceOverview, now: number): string {
   if (source.isUnknown) return ''
   const { points, verified, lossSeconds, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
@@ -23,7 +24,7 @@ export function sourceFigures(source: SourceOverview, now: number): string {
   return figureList(all)
 }
 
-/** The value with its objective. */
+/** Renders a value followed by its objective, and highlights the value if it misses the objective. */
 function beside(value: string, objective: number | undefined, isMissed: boolean): string {
   if (objective === undefined) return value
   return html`!${isMissed ? html`<b class="over">${value}</b>` : value} <span class="quiet">(goal ${span(objective)})</span>`

@@ -1,4 +1,4 @@
-/** One source: how it stands, what it looked like lately, and what can be done now. */
+/** Renders the page of a source: its health, backup history and available actions. */
 import { html } from 'ghtml'
 import { isDegrading, omittedNames } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
@@ -12,6 +12,7 @@ import { reasonParts, sourceFigures } from './source-parts.ts'
 
 const RUNS = 20
 
+/** Renders the complete page of a source. `omissions` lists the data that the newest backup left out. */
 export function sourcePage(overview: Overview, source: SourceOverview, act: Act, omissions: readonly Omission[] = []): string {
   const now = Date.parse(overview.at)
   const { source: name, driver, health, reasons, days, points } = source
@@ -34,13 +35,13 @@ function omissionSection(omissions: readonly Omission[]): string {
   return html`<h2>Left out of the newest backup</h2><section class="card">!${items}</section>`
 }
 
-/** Buttons for who may press them, else the commands. */
+/** Renders action buttons, or the equivalent commands if the user lacks the role. */
 function toDo({ source, newest, reasons }: SourceOverview, act: Act): string {
   const backUp = startForm(act, 'backup', 'Back up now', { source })
   if (backUp === '')
     return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(command)}</p>`
   const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
-  // The problem above has that button already.
+  // Omit the backup button if the first reason already shows it.
   return html`<div class="actions">!${restore}!${reasons[0]?.remedy?.type === 'backup' ? '' : backUp}!${verify}</div>`
 }

@@ -8,7 +8,7 @@ const WIDTH = 1000
 const HEIGHT = 36
 const LINE = 18
 
-/** Left is the oldest, right is now. */
+/** Renders the recovery points and recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
 export function timeline(points: readonly PointSummary[], windows: Windows | undefined, now: number): string {
   const spans = (windows?.windows ?? [])
     .filter(({ alone }) => !alone)
