@@ -1,7 +1,7 @@
 /** Records that a person accepted the shrink of a source. */
 import type { Catalog } from '../src/catalog/catalog.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { isFutureDated, newestOf } from '../src/core/points.ts'
+import { isFutureDated, findNewestPoint } from '../src/core/points.ts'
 import type { Hold } from '../src/core/records.ts'
 import { acceptShrinkCommand, describeShrink, findSecondShrink, findShrinkHold, findUnacceptedShrink } from '../src/core/shrink.ts'
 
@@ -24,7 +24,7 @@ export async function acceptShrink(
   // An acceptance that is dated in the future would cover every loss until then.
   const points = all.filter((point) => !isFutureDated(point, Date.parse(at)))
   const shrink = findUnacceptedShrink(all)
-  const newest = newestOf(points)
+  const newest = findNewestPoint(points)
   const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
   if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
     if (second && second.heldId !== id)

@@ -1,19 +1,19 @@
 /** Activities that find backups taken without Holdfast and stage them as recovery points. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import type { Adoption, FoundBackup, FoundBackups } from '../src/drivers/driver.ts'
-import { crowdedBy } from './backup.ts'
-import { createCapture, type Place } from './capture.ts'
+import type { BackupImporter, ImportableBackup, ImportScanResult } from '../src/drivers/driver.ts'
+import { checkQuota } from './backup.ts'
+import { createCapture, type BackupRef } from './capture.ts'
 import { withProgress } from './context.ts'
-import { openSource, type Services, sourceOf } from './services.ts'
+import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
 
 /** Limit per run, which bounds the size of the workflow history. */
-const MOST = 200
+const MAX_BACKUPS_PER_RUN = 200
 /** Maximum number of skipped entries that the result lists. */
-const MOST_LEFT = 50
+const MAX_SKIPPED_LISTED = 50
 
 /** The backups that an import found. `leftCount` and `brokenCount` are totals, even if the list `left` is truncated. */
-export interface Found extends FoundBackups {
+export interface ImportScan extends ImportScanResult {
   /** Number of backups that exceed the limit and wait for the next run. */
   more: number
   leftCount: number
@@ -21,10 +21,10 @@ export interface Found extends FoundBackups {
 }
 
 /** Creates the activities of the import workflow. */
-export function createAdoptActivities(services: Services) {
+export function createImportActivities(services: Services) {
   const { stageWith, labelsOfStanza } = createCapture(services)
 
-  const adoptionOf = async (source: string, host: string | undefined): Promise<Adoption> => {
+  const getImporter = async (source: string, host: string | undefined): Promise<BackupImporter> => {
     const { kind, adoption } = await services.repositoryDriver(source, host)
     if (adoption) return adoption
     throw new HoldfastError('INPUT_INVALID', `Cannot import backups into ${source}: its driver ${kind} has no import`, {
@@ -37,8 +37,8 @@ export function createAdoptActivities(services: Services) {
    * Lists the backups that already have a recovery point. `known` has the origins of imported backups and the labels of all sources that
    * share the stanza. `own` has the labels of this source only.
    */
-  const knownOf = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
-    const { catalog } = await openSource(services, source)
+  const listKnownBackups = async (source: string): Promise<{ known: Set<string>; own: Set<string> }> => {
+    const { catalog } = await openSourceRepository(services, source)
     const points = await catalog.listPoints(source)
     const adopted = points.filter(({ tags }) => tags.includes('adopted'))
     const manifests = await mapConcurrently(adopted, ({ id }) => catalog.findManifest(source, id))
@@ -49,24 +49,24 @@ export function createAdoptActivities(services: Services) {
   }
 
   /** Checks the quota. A recovery point that only references a pgBackRest backup uses no space in the repository. */
-  const requireRoom = async (source: string, { kind, sizeBytes: estimateBytes }: FoundBackup): Promise<void> => {
-    if (!('stanza' in sourceOf(services.config, source))) await crowdedBy(services, { source, kind, estimateBytes })
+  const requireQuota = async (source: string, { kind, sizeBytes: estimateBytes }: ImportableBackup): Promise<void> => {
+    if (!('stanza' in getSourceConfig(services.config, source))) await checkQuota(services, { source, kind, estimateBytes })
   }
 
   return {
     /** Scans the given locations for backups to import. Read-only. */
-    async findBackups({ source, from }: { source: string; from: string[] }): Promise<Found> {
+    async findBackups({ source, from }: { source: string; from: string[] }): Promise<ImportScan> {
       return withProgress(async (context) => {
-        const adoption = await adoptionOf(source, context.host)
-        const { known, own } = await knownOf(source)
+        const adoption = await getImporter(source, context.host)
+        const { known, own } = await listKnownBackups(source)
         const { backups, already, left } = await adoption.find(context, from, known, own)
         // Broken backups come first, so that they survive the truncation.
-        const named = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MOST_LEFT)
+        const listedSkips = left.toSorted((a, b) => Number(b.broken) - Number(a.broken)).slice(0, MAX_SKIPPED_LISTED)
         return {
-          backups: backups.slice(0, MOST),
-          more: Math.max(0, backups.length - MOST),
+          backups: backups.slice(0, MAX_BACKUPS_PER_RUN),
+          more: Math.max(0, backups.length - MAX_BACKUPS_PER_RUN),
           already,
-          left: named,
+          left: listedSkips,
           leftCount: left.length,
           brokenCount: left.filter(({ broken }) => broken).length,
         }
@@ -78,10 +78,10 @@ export function createAdoptActivities(services: Services) {
      *
      * @throws REPOSITORY_FULL if it would exceed the quota.
      */
-    async adoptBackup({ source, id, backup }: Place & { backup: FoundBackup }) {
+    async adoptBackup({ source, id, backup }: BackupRef & { backup: ImportableBackup }) {
       return withProgress(async (context) => {
-        const adoption = await adoptionOf(source, context.host)
-        await requireRoom(source, backup)
+        const adoption = await getImporter(source, context.host)
+        await requireQuota(source, backup)
         const { createdAt: startedAt, completedAt, from, origin } = backup
         return stageWith(context, { source, id }, async (sink) => ({
           ...(await adoption.take(context, backup, id, sink)),
@@ -94,4 +94,4 @@ export function createAdoptActivities(services: Services) {
   }
 }
 /** The activities of the import workflow. */
-export type AdoptActivities = ReturnType<typeof createAdoptActivities>
+export type ImportActivities = ReturnType<typeof createImportActivities>

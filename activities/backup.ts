@@ -1,23 +1,30 @@
 /** Activities that take a backup: preflight, capture and upload. Each may be retried while a stale attempt is still running. */
 import { Context } from '@temporalio/activity'
-import { copiesOf } from '../src/config/copies.ts'
+import { listReplicaTargets } from '../src/config/copies.ts'
 import { type Config, isCluster, type SourceConfig } from '../src/config/schema.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import { newestFirst } from '../src/core/points.ts'
-import { admit, fillOf, type Wanted } from '../src/core/repository-fill.ts'
-import type { Due, Preflight, Snapshot } from '../src/drivers/driver.ts'
+import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../src/core/repository-fill.ts'
+import type { BackupDueResult, PreflightResult, SnapshotHandle } from '../src/drivers/driver.ts'
 import { isStaged } from '../src/drivers/registry.ts'
-import { parseDates, parseSpan, stateAt } from '../src/core/windows.ts'
+import { parseDateRange, parseWeeklyWindow, getWindowState } from '../src/core/windows.ts'
 import { writeCanary } from '../src/failover/database/canary.ts'
-import { type Capture, createCapture, type Place } from './capture.ts'
+import { type CaptureInput, createCapture, type BackupRef } from './capture.ts'
 import { withProgress } from './context.ts'
-import { currentHost, groupOfSource, hostToRestore, pairOf, primarySite, repositoryHost } from './placement.ts'
+import {
+  resolveLiveHost,
+  findGroupOfSource,
+  resolveRestoreHost,
+  findGroupOfPhysicalSource,
+  findPrimarySite,
+  resolveRepositoryHost,
+} from './placement.ts'
 import { createPublishActivities } from './publish.ts'
-import { siteOf } from './sites.ts'
-import { openSource, type Services, sourceOf } from './services.ts'
+import { resolveSite } from './sites.ts'
+import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
 
-export interface ToResolve {
+export interface ResolveSourceInput {
   source: string
   repositoryOnly?: boolean
   /** Resolves the host for a restore in place, which must also work while a failover group has no primary. */
@@ -25,7 +32,7 @@ export interface ToResolve {
 }
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
-export interface Resolved {
+export interface ResolvedSource {
   driver: string
   host?: string
   /** The failover group that the source belongs to. Set only for a restore in place. */
@@ -41,17 +48,17 @@ export interface Resolved {
 export function createBackupActivities(services: Services) {
   const { config } = services
   const { capture, labelsOfStanza } = createCapture(services)
-  const open = (source: string) => openSource(services, source)
+  const open = (source: string) => openSourceRepository(services, source)
   return {
     /**
      * Returns the host that currently runs the activities of a source. In a failover group, this is the host of the primary. With
      * `repositoryOnly`, a host is also returned if no site or both sites accept writes.
      */
-    async resolveSource({ source, repositoryOnly, live }: ToResolve): Promise<Resolved> {
-      const configured = sourceOf(config, source)
+    async resolveSource({ source, repositoryOnly, live }: ResolveSourceInput): Promise<ResolvedSource> {
+      const configured = getSourceConfig(config, source)
       const { driver, autoVerify } = configured
-      const host = await (live ? hostToRestore : repositoryOnly ? repositoryHost : currentHost)(config, source)
-      const pair = live ? pairOf(config, source)?.[0] : undefined
+      const host = await (live ? resolveRestoreHost : repositoryOnly ? resolveRepositoryHost : resolveLiveHost)(config, source)
+      const pair = live ? findGroupOfPhysicalSource(config, source)?.[0] : undefined
       const staged = !repositoryOnly && isStaged(driver)
       return {
         driver,
@@ -59,7 +66,7 @@ export function createBackupActivities(services: Services) {
         ...(pair !== undefined && { pair }),
         ...(staged && { staged }),
         ...(autoVerify && { autoVerify }),
-        ...(!repositoryOnly && copiesAfterBackup(configured)),
+        ...(!repositoryOnly && listReplicasAfterBackup(configured)),
       }
     },
 
@@ -70,10 +77,10 @@ export function createBackupActivities(services: Services) {
      * @throws WINDOW_CLOSED if no window opens within eight days.
      */
     async windowOf({ source, at }: { source: string; at: string }): Promise<{ opensAt?: string; closesAt?: string }> {
-      const { windows } = sourceOf(config, source)
+      const { windows } = getSourceConfig(config, source)
       if (!windows) return {}
       const { open, closed, timezone, finish } = windows
-      const state = stateAt({ open: open.map(parseSpan), closed: closed.map(parseDates), timezone }, new Date(at))
+      const state = getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(at))
       const until = state.until?.toISOString()
       if (state.open) return finish && until !== undefined ? { closesAt: until } : {}
       if (until !== undefined) return { opensAt: until }
@@ -106,19 +113,19 @@ export function createBackupActivities(services: Services) {
             next: broken[0]?.next,
           })
         }
-        const crowded = await crowdedBy(services, { source, kind, estimateBytes: found.estimateBytes })
+        const crowded = await checkQuota(services, { source, kind, estimateBytes: found.estimateBytes })
         return {
           estimateBytes: found.estimateBytes,
           versions: found.versions,
-          warnings: failedChecks(found),
-          notes: failedChecks(found, 'note'),
+          warnings: describeFailedChecks(found),
+          notes: describeFailedChecks(found, 'note'),
           ...(crowded !== undefined && { crowded }),
         }
       })
     },
 
     /** Has the engine write a snapshot or dump file. A retry with the same id finds the existing snapshot. */
-    async snapshot({ source, id, kind }: Place & { kind: PointKind }): Promise<{ snapshot: Snapshot }> {
+    async snapshot({ source, id, kind }: BackupRef & { kind: PointKind }): Promise<{ snapshot: SnapshotHandle }> {
       return withProgress(async (context) => {
         const driver = await services.driver(source)
         if (!driver.snapshot) throw new HoldfastError('UNEXPECTED', `the driver ${driver.kind} cannot make snapshots`, { object: source })
@@ -126,22 +133,22 @@ export function createBackupActivities(services: Services) {
       })
     },
 
-    async removeSnapshot({ source, id }: Place): Promise<void> {
+    async removeSnapshot({ source, id }: BackupRef): Promise<void> {
       await withProgress(async (context) => (await services.driver(source)).removeSnapshot?.(context, id))
     },
 
     /** Captures and uploads in one pass, so that a streaming engine needs no temporary file. */
-    async dump(input: Capture) {
+    async dump(input: CaptureInput) {
       return capture(input)
     },
 
     /** Uploads the result of `snapshot`. */
-    async upload(input: Capture & { snapshot: Snapshot }) {
+    async upload(input: CaptureInput & { snapshot: SnapshotHandle }) {
       return capture(input)
     },
 
     /** Removes an unpublished backup from the engine's own repository. */
-    async discardCapture({ source, id }: Place): Promise<void> {
+    async discardCapture({ source, id }: BackupRef): Promise<void> {
       await withProgress(async (context) => {
         const driver = await services.repositoryDriver(source, context.host)
         if (!(await (await open(source)).catalog.hasManifest(source, id)))
@@ -152,7 +159,7 @@ export function createBackupActivities(services: Services) {
     ...createPublishActivities(services),
 
     /** Asks the driver whether a backup is due. Writes no record, because schedules call it often. */
-    async isDue({ source }: { source: string }): Promise<Due> {
+    async isDue({ source }: { source: string }): Promise<BackupDueResult> {
       return withProgress(async (context) => {
         const { catalog } = await open(source)
         const [newest] = (await catalog.listPoints(source)).sort(newestFirst)
@@ -164,11 +171,11 @@ export function createBackupActivities(services: Services) {
 
     async switchWal({ source }: { source: string }): Promise<{ segment: string }> {
       const driver = await services.driver(source)
-      if (!driver.switchWal) throw withoutArchive(config, source)
-      const pair = groupOfSource(config, source)
+      if (!driver.switchWal) throw noWalArchiveError(config, source)
+      const pair = findGroupOfSource(config, source)
       // Writes a timestamped row into the segment that is about to be archived. A failover reads it to bound the data loss.
       if (pair?.[1].database.canary) {
-        const primary = await siteOf(pair[1], await primarySite(pair[1]))
+        const primary = await resolveSite(pair[1], await findPrimarySite(pair[1]))
         await writeCanary(primary, { epoch: 0, note: 'wal switch' })
       }
       return { segment: await driver.switchWal() }
@@ -177,14 +184,14 @@ export function createBackupActivities(services: Services) {
 }
 
 /** Returns one line for each failed check that is reported as `report`, by default as a warning. */
-const failedChecks = ({ findings }: Preflight, report?: 'note'): string[] =>
+const describeFailedChecks = ({ findings }: PreflightResult, report?: 'note'): string[] =>
   findings
     .filter((finding) => !finding.ok && finding.report === report)
     .map(({ name, detail, next }) => `${name}: ${detail}${next ? `. Next: ${next}` : ''}`)
 
 /** Lists the replica repositories to update after each backup, which are those without their own schedule. */
-function copiesAfterBackup(source: SourceConfig): { copies?: string[] } {
-  const copies = copiesOf(source).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
+function listReplicasAfterBackup(source: SourceConfig): { copies?: string[] } {
+  const copies = listReplicaTargets(source).flatMap(({ to, schedule }) => (schedule ? [] : [to]))
   return copies.length > 0 ? { copies } : {}
 }
 
@@ -194,17 +201,17 @@ function copiesAfterBackup(source: SourceConfig): { copies?: string[] } {
  * @returns A warning if the repository is nearly full.
  * @throws REPOSITORY_FULL if the backup is refused.
  */
-export async function crowdedBy(services: Services, wanted: Wanted): Promise<string | undefined> {
-  const { repository } = sourceOf(services.config, wanted.source)
+export async function checkQuota(services: Services, request: PlannedBackup): Promise<string | undefined> {
+  const { repository } = getSourceConfig(services.config, request.source)
   const limit = services.config.repositories[repository]?.limit
   if (!limit) return undefined
   const points = await (await services.catalog(repository)).listPoints()
-  return admit(fillOf(repository, limit, points), points, wanted)
+  return checkRepositoryQuota(computeRepositoryUsage(repository, limit, points), points, request)
 }
 
-function withoutArchive(config: Config, source: string): HoldfastError {
-  const archived = Object.keys(config.sources).filter((name) => isCluster(sourceOf(config, name)))
-  return new HoldfastError('INPUT_INVALID', `${source} is ${sourceOf(config, source).driver}, which has no WAL archive`, {
+function noWalArchiveError(config: Config, source: string): HoldfastError {
+  const archived = Object.keys(config.sources).filter((name) => isCluster(getSourceConfig(config, name)))
+  return new HoldfastError('INPUT_INVALID', `${source} is ${getSourceConfig(config, source).driver}, which has no WAL archive`, {
     object: source,
     next: archived.length > 0 ? `choose one of ${archived.join(', ')}` : 'add a source with the driver postgres-physical',
   })

@@ -5,11 +5,11 @@ import { hostOfQueue } from '../src/contract/vocabulary.ts'
 import type { Artifact } from '../src/core/records.ts'
 import type { DriverContext, Progress } from '../src/drivers/driver.ts'
 import { currentWatchdog } from '../src/process/watchdog.ts'
-import { beating, keepCheckpoint, keptCheckpoint, reportProgress } from './heartbeat.ts'
-import { requireCurrent } from './straggler.ts'
+import { withHeartbeats, saveCheckpoint, loadCheckpoint, reportProgress } from './heartbeat.ts'
+import { requireCurrentAttempt } from './straggler.ts'
 
 /** The context of one activity attempt. */
-export interface RunningContext extends DriverContext {
+export interface AttemptContext extends DriverContext {
   readonly attempt: number
   readonly workflowId: string
   readonly runId: string
@@ -24,23 +24,23 @@ export interface RunningContext extends DriverContext {
 }
 
 /** Returns the host of the current activity's task queue, or undefined on a shared queue. */
-export const hostHere = (): string | undefined => hostOfQueue(Context.current().info.taskQueue)
+export const getActivityHost = (): string | undefined => hostOfQueue(Context.current().info.taskQueue)
 
 /** Runs `body` with the context that drivers need, and sends its latest progress with each heartbeat. */
-export async function withProgress<T>(body: (context: RunningContext) => Promise<T>): Promise<T> {
+export async function withProgress<T>(body: (context: AttemptContext) => Promise<T>): Promise<T> {
   const activity = Context.current()
   const watchdog = currentWatchdog()
-  const context: RunningContext = {
+  const context: AttemptContext = {
     signal: watchdog ? AbortSignal.any([activity.cancellationSignal, watchdog.signal]) : activity.cancellationSignal,
     // Bound, because a callback of a shared socket runs in the async context of the code that opened the socket.
     onProgress: AsyncLocalStorage.bind((progress: Progress) => reportProgress(activity, progress)),
     attempt: activity.info.attempt,
     workflowId: activity.info.workflowExecution?.workflowId ?? '',
     runId: activity.info.workflowExecution?.runId ?? '',
-    host: hostHere(),
-    checkpoint: keptCheckpoint(activity),
-    keep: (checkpoint) => keepCheckpoint(activity, checkpoint),
-    requireCurrent: () => requireCurrent(activity),
+    host: getActivityHost(),
+    checkpoint: loadCheckpoint(activity),
+    keep: (checkpoint) => saveCheckpoint(activity, checkpoint),
+    requireCurrent: () => requireCurrentAttempt(activity),
   }
-  return beating(activity, () => body(context))
+  return withHeartbeats(activity, () => body(context))
 }

@@ -2,9 +2,9 @@
 import { Context } from '@temporalio/activity'
 import { hostname } from 'node:os'
 import { HoldfastError } from '../src/core/errors.ts'
-import { type Services, sourceOf } from './services.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
-export interface EvidenceInput {
+export interface AuditRecordInput {
   source?: string
   group?: string
   workflow: string
@@ -16,18 +16,18 @@ export interface EvidenceInput {
 /**
  * Creates the activity that appends to the audit log. It uses the repository of the run's source, or else the first configured repository.
  */
-export function createEvidenceActivities(services: Services) {
+export function createAuditActivities(services: Services) {
   const { config } = services
-  const repositoryOf = (input: EvidenceInput): string => {
+  const selectRepository = (input: AuditRecordInput): string => {
     const source = input.source ?? (input.group ? config.failoverGroups[input.group]?.source : undefined)
-    const repository = source ? sourceOf(config, source).repository : Object.keys(config.repositories)[0]
+    const repository = source ? getSourceConfig(config, source).repository : Object.keys(config.repositories)[0]
     if (!repository) throw new HoldfastError('CONFIG_INVALID', 'Cannot write the record of this run: no repository is configured')
     return repository
   }
   return {
-    async writeEvidence(input: EvidenceInput): Promise<{ writer: string; number: number }> {
+    async writeEvidence(input: AuditRecordInput): Promise<{ writer: string; number: number }> {
       const { workflowExecution } = Context.current().info
-      const catalog = await services.catalog(repositoryOf(input))
+      const catalog = await services.catalog(selectRepository(input))
       const writer = hostname()
         .toLowerCase()
         .replace(/[^a-z0-9-]/g, '-')
@@ -44,4 +44,4 @@ export function createEvidenceActivities(services: Services) {
   }
 }
 /** The activity that appends to the audit log. */
-export type EvidenceActivities = ReturnType<typeof createEvidenceActivities>
+export type AuditActivities = ReturnType<typeof createAuditActivities>

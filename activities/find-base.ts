@@ -1,17 +1,17 @@
 /** What a recovery to a point in time begins with: the base that its driver chooses, from the first repository that can give it. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
-import type { Problem } from '../src/catalog/generations.ts'
-import { parseKey } from '../src/catalog/keys.ts'
+import type { CatalogProblem } from '../src/catalog/generations.ts'
+import { parsePointKey } from '../src/catalog/keys.ts'
 import type { PitrTarget } from '../src/contract/inputs.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { AT_FAULT } from '../src/core/places.ts'
-import { newestFirst, warningsOf } from '../src/core/points.ts'
+import { FALLBACK_ERROR_CODES } from '../src/core/places.ts'
+import { newestFirst, listPointWarnings } from '../src/core/points.ts'
 import type { Manifest } from '../src/core/records.ts'
-import { type InPlace, lookInPlaces, type Place } from './in-places.ts'
+import { type PointOrigin, searchRepositories, type RepositoryListing } from './in-places.ts'
 import type { RepositoryDriver, Services } from './services.ts'
 
 /** The base backup and the timeline from which a point-in-time recovery starts. */
-export interface Base {
+export interface SelectedBaseBackup {
   id: string
   timeline: number
   /** False if the live server could not switch its WAL segment. Only WAL that was archived earlier is then available. */
@@ -19,7 +19,7 @@ export interface Base {
   warnings: string[]
 }
 
-export interface BaseWish {
+export interface BaseBackupQuery {
   source: string
   target: PitrTarget
   /** Uses only this repository, without a fallback. */
@@ -27,15 +27,15 @@ export interface BaseWish {
 }
 
 /** Errors after which a replica repository is tried. */
-const ELSEWHERE: readonly string[] = [...AT_FAULT, 'TARGET_OUT_OF_RANGE']
+const FALLBACK_CODES: readonly string[] = [...FALLBACK_ERROR_CODES, 'TARGET_OUT_OF_RANGE']
 
 /** Errors with which a driver reports that it cannot read the WAL. */
-const AWAY: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
+const WAL_UNAVAILABLE_CODES: readonly string[] = ['STORE_UNREACHABLE', 'STORE_DENIED', 'SOURCE_UNREACHABLE', 'NOT_FOUND']
 
 /** Stops the replica fallback: the driver has already tried every repository that has the WAL. */
-class LogAway extends HoldfastError {}
+class WalUnavailableError extends HoldfastError {}
 
-type Plan = NonNullable<RepositoryDriver['plan']>
+type RecoveryPlanner = NonNullable<RepositoryDriver['plan']>
 
 /**
  * Has the driver select the base backup for a recovery target, in the first repository that can provide it.
@@ -43,8 +43,12 @@ type Plan = NonNullable<RepositoryDriver['plan']>
  * @throws INPUT_INVALID if the driver has no point-in-time recovery.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the target.
  */
-export async function findBase(services: Services, wish: BaseWish, host: string | undefined): Promise<Base & InPlace> {
-  const { source, repository } = wish
+export async function findBaseBackup(
+  services: Services,
+  query: BaseBackupQuery,
+  host: string | undefined,
+): Promise<SelectedBaseBackup & PointOrigin> {
+  const { source, repository } = query
   const driver = await services.repositoryDriver(source, host)
   const { plan } = driver
   if (!plan)
@@ -53,12 +57,12 @@ export async function findBase(services: Services, wish: BaseWish, host: string 
       next: 'restore a recovery point instead: holdfast restore; the drivers postgres-physical, raft-cluster and postgres-events can do it',
     })
   // Replay can only confirm that it reached the target if the WAL after the target is archived too.
-  const walSwitched = await switchWal(services, source)
-  return lookInPlaces(services, {
+  const walSwitched = await trySwitchWal(services, source)
+  return searchRepositories(services, {
     source,
     repository,
-    look: (place) => baseIn(services, plan, wish, place, walSwitched),
-    goesOn: (error) => !(error instanceof LogAway) && ELSEWHERE.includes(error.code),
+    look: (place) => findBaseBackupIn(services, plan, query, place, walSwitched),
+    goesOn: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
     // No warning is needed if an old recovery point exists only in a replica repository.
     instead: (own, place, { code, message }) =>
       code === 'TARGET_OUT_OF_RANGE' ? undefined : `Cannot read the recovery point from ${own} (${message}): the copy in ${place} is used`,
@@ -66,7 +70,7 @@ export async function findBase(services: Services, wish: BaseWish, host: string 
 }
 
 /** Has the live server archive its current WAL. Returns false if the server is unreachable or the driver cannot do this. */
-export async function switchWal(services: Services, source: string): Promise<boolean> {
+export async function trySwitchWal(services: Services, source: string): Promise<boolean> {
   try {
     return (await (await services.driver(source)).switchWal?.()) !== undefined
   } catch {
@@ -74,13 +78,19 @@ export async function switchWal(services: Services, source: string): Promise<boo
   }
 }
 
-async function baseIn(services: Services, plan: Plan, wish: BaseWish, place: Place, walSwitched: boolean): Promise<Base> {
-  const { source } = wish
-  const { repository, problems, wanted } = place
-  const points = wanted === undefined ? place.points : place.points.filter(({ id }) => id === wanted)
+async function findBaseBackupIn(
+  services: Services,
+  plan: RecoveryPlanner,
+  query: BaseBackupQuery,
+  listing: RepositoryListing,
+  walSwitched: boolean,
+): Promise<SelectedBaseBackup> {
+  const { source } = query
+  const { repository, problems, wanted } = listing
+  const points = wanted === undefined ? listing.points : listing.points.filter(({ id }) => id === wanted)
   const catalog = await services.catalog(repository)
   const manifests = await mapConcurrently(points, async ({ id }) => (await catalog.readManifest(source, id)).manifest)
-  const choice = await chosen(plan, wish, repository, manifests)
+  const choice = await runPlanner(plan, query, repository, manifests)
   const manifest = manifests.find(({ id, reference }) => id === choice.pointId || reference?.label === choice.label)
   const point = points.find(({ id }) => id === manifest?.id)
   if (!point)
@@ -95,7 +105,7 @@ async function baseIn(services: Services, plan: Plan, wish: BaseWish, place: Pla
     id: point.id,
     timeline: choice.timeline,
     walSwitched,
-    warnings: [...warningsOf(point, place.points), ...untrusted(problems, repository)],
+    warnings: [...listPointWarnings(point, listing.points), ...warnIfUntrusted(problems, repository)],
   }
 }
 
@@ -103,21 +113,32 @@ async function baseIn(services: Services, plan: Plan, wish: BaseWish, place: Pla
  * Runs the driver's planner. Recovery points in a replica may have lost their WAL with the original repository; this reports it before the
  * restore starts.
  */
-async function chosen(plan: Plan, wish: BaseWish, repository: string, manifests: Manifest[]): ReturnType<Plan> {
+async function runPlanner(
+  plan: RecoveryPlanner,
+  query: BaseBackupQuery,
+  repository: string,
+  manifests: Manifest[],
+): ReturnType<RecoveryPlanner> {
   try {
-    return await plan(wish.target, manifests)
+    return await plan(query.target, manifests)
   } catch (error) {
     const stored = manifests.filter(({ reference }) => reference === undefined)
-    if (error instanceof HoldfastError && AWAY.includes(error.code) && stored.length > 0) throw logAway(error, wish, repository, stored)
+    if (error instanceof HoldfastError && WAL_UNAVAILABLE_CODES.includes(error.code) && stored.length > 0)
+      throw toWalUnavailableError(error, query, repository, stored)
     throw error
   }
 }
 
-function logAway(error: HoldfastError, { source, target }: BaseWish, repository: string, manifests: Manifest[]): LogAway {
+function toWalUnavailableError(
+  error: HoldfastError,
+  { source, target }: BaseBackupQuery,
+  repository: string,
+  manifests: Manifest[],
+): WalUnavailableError {
   const until = target.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(target.time)
   const sorted = manifests.toSorted(newestFirst)
   const nearest = sorted.find(({ createdAt }) => Date.parse(createdAt) <= until) ?? (sorted[0] as Manifest)
-  return new LogAway(error.code, `Cannot read the log of ${source}, and no copy has it: ${error.message}`, {
+  return new WalUnavailableError(error.code, `Cannot read the log of ${source}, and no copy has it: ${error.message}`, {
     ...(error.object !== undefined && { object: error.object }),
     next: `restore the state at ${nearest.createdAt}: holdfast restore ${source} ${nearest.id} --repository ${repository}; or wait until the log can be read again`,
     retryable: error.retryable,
@@ -126,8 +147,8 @@ function logAway(error: HoldfastError, { source, target }: BaseWish, repository:
 }
 
 /** Returns a warning if untrusted manifests were ignored, because one of them may have been a better base backup. */
-function untrusted(problems: readonly Problem[], repository: string): string[] {
-  const manifests = problems.filter(({ key }) => parseKey(key)?.kind === 'manifest')
+function warnIfUntrusted(problems: readonly CatalogProblem[], repository: string): string[] {
+  const manifests = problems.filter(({ key }) => parsePointKey(key)?.kind === 'manifest')
   const [first] = manifests
   return first
     ? [`${manifests.length} recovery points in ${repository} were ignored, because they cannot be trusted: ${first.message}`]

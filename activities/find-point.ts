@@ -1,20 +1,20 @@
 /** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
-import type { Problem } from '../src/catalog/generations.ts'
-import { parseKey } from '../src/catalog/keys.ts'
-import { repositoriesOf } from '../src/config/copies.ts'
+import type { CatalogProblem } from '../src/catalog/generations.ts'
+import { parsePointKey } from '../src/catalog/keys.ts'
+import { listSourceRepositories } from '../src/config/copies.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { type Choice, newestFirst, newestOf, warningsOf } from '../src/core/points.ts'
+import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } from '../src/core/points.ts'
 import type { PointSummary } from '../src/core/records.ts'
 import { chooseForRestore } from '../src/core/shrink.ts'
-import { archiveOf } from '../src/core/transitions.ts'
-import { type InPlace, lookInPlaces } from './in-places.ts'
-import { inTime } from './in-time.ts'
-import { type Services, sourceOf } from './services.ts'
+import { findArchiveClass } from '../src/core/transitions.ts'
+import { type PointOrigin, searchRepositories } from './in-places.ts'
+import { withRepositoryTimeout } from './in-time.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */
-export type Found = Choice & InPlace
+export type ResolvedPoint = PointSelection & PointOrigin
 
-interface Wish {
+interface PointQuery {
   source: string
   /** `latest`, `random` or an id. */
   recoveryPoint: string
@@ -27,20 +27,20 @@ interface Wish {
 }
 
 /** Creates the activities that select a recovery point and a fallback repository. */
-export function createFindPoint(services: Services) {
+export function createPointSelectionActivities(services: Services) {
   const { config } = services
   return {
-    async resolvePoint({ source, recoveryPoint, sound = false, repository, readable = false }: Wish): Promise<Found> {
-      return lookInPlaces(services, {
+    async resolvePoint({ source, recoveryPoint, sound = false, repository, readable = false }: PointQuery): Promise<ResolvedPoint> {
+      return searchRepositories(services, {
         source,
         repository,
         look({ points, problems, wanted = recoveryPoint }) {
           if (!points.some(({ id }) => id === wanted)) refuseUntrusted(problems, wanted)
-          const open = readable && isUnnamed(wanted) ? thawed(points) : points
-          return (sound && wanted === 'latest' && chooseForRestore(open, Date.now())) || choosePoint(open, source, wanted)
+          const candidates = readable && isPointAlias(wanted) ? preferReadable(points) : points
+          return (sound && wanted === 'latest' && chooseForRestore(candidates, Date.now())) || choosePoint(candidates, source, wanted)
         },
         goesOn: ({ code }) => code !== 'CANCELLED',
-        instead: (own, place, failure) => insteadOf(own, place, failure, recoveryPoint),
+        instead: (own, place, failure) => describeFallback(own, place, failure, recoveryPoint),
       })
     },
 
@@ -49,29 +49,31 @@ export function createFindPoint(services: Services) {
      * repository.
      */
     async otherPlace({ source, id, tried }: { source: string; id: string; tried: string[] }): Promise<{ repository?: string }> {
-      const own = sourceOf(config, source).repository
-      const open = repositoriesOf(sourceOf(config, source)).filter((name) => !tried.includes(name) && !(name === own && tried.includes('')))
-      for (const repository of open) {
+      const own = getSourceConfig(config, source).repository
+      const untried = listSourceRepositories(getSourceConfig(config, source)).filter(
+        (name) => !tried.includes(name) && !(name === own && tried.includes('')),
+      )
+      for (const repository of untried) {
         const has = async () => (await services.catalog(repository)).hasManifest(source, id)
         // Skips an unreachable replica. The workflow reports the original error.
-        if (await inTime(has(), repository).catch(() => false)) return { repository }
+        if (await withRepositoryTimeout(has(), repository).catch(() => false)) return { repository }
       }
       return {}
     },
   }
 }
 
-const isUnnamed = (wanted: string) => wanted === 'latest' || wanted === 'random'
+const isPointAlias = (wanted: string) => wanted === 'latest' || wanted === 'random'
 
 /** Excludes recovery points in an archive storage class, unless that would exclude all of them. */
-function thawed(points: PointSummary[]): PointSummary[] {
-  const found = points.filter((point) => archiveOf(point, points) === undefined)
+function preferReadable(points: PointSummary[]): PointSummary[] {
+  const found = points.filter((point) => findArchiveClass(point, points) === undefined)
   return found.length > 0 ? found : points
 }
 
 /** Reports a recovery point with an altered record as damaged instead of missing. */
-function refuseUntrusted(problems: readonly Problem[], id: string): void {
-  const problem = problems.find(({ key }) => parseKey(key)?.id === id)
+function refuseUntrusted(problems: readonly CatalogProblem[], id: string): void {
+  const problem = problems.find(({ key }) => parsePointKey(key)?.id === id)
   if (problem)
     throw new HoldfastError(problem.code === 'SIGNATURE_INVALID' ? 'SIGNATURE_INVALID' : 'INTEGRITY', problem.message, { object: id })
 }
@@ -79,9 +81,9 @@ function refuseUntrusted(problems: readonly Problem[], id: string): void {
 /**
  * Returns the warning for a read from a replica. None is needed if a recovery point that was requested by id exists only in the replica.
  */
-function insteadOf(own: string, place: string, { code, object, message }: HoldfastError, wanted: string): string | undefined {
+function describeFallback(own: string, place: string, { code, object, message }: HoldfastError, wanted: string): string | undefined {
   const none = code === 'NOT_FOUND' && object === wanted
-  if (none && !isUnnamed(wanted)) return undefined
+  if (none && !isPointAlias(wanted)) return undefined
   return `${none ? `${own} has no recovery point of it` : `Cannot read the recovery point from ${own} (${message})`}: the copy in ${place} is used`
 }
 
@@ -90,15 +92,15 @@ function insteadOf(own: string, place: string, { code, object, message }: Holdfa
  *
  * @throws NOT_FOUND if none matches.
  */
-export function choosePoint(points: PointSummary[], source: string, wanted: string, random = Math.random): Choice {
+export function choosePoint(points: PointSummary[], source: string, wanted: string, random = Math.random): PointSelection {
   const sorted = [...points].sort(newestFirst)
   const chosen =
     wanted === 'latest'
-      ? newestOf(points)
+      ? findNewestPoint(points)
       : wanted === 'random'
         ? sorted[Math.floor(random() * sorted.length)]
         : sorted.find((point) => point.id === wanted)
-  if (chosen) return { id: chosen.id, warnings: warningsOf(chosen, points) }
+  if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
   throw new HoldfastError(
     'NOT_FOUND',
     sorted.length === 0 ? `${source} has no recovery point` : `${source} has no recovery point "${wanted}"; its newest is ${sorted[0]?.id}`,

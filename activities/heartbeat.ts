@@ -5,63 +5,63 @@ import { type Artifact, artifactSchema } from '../src/core/records.ts'
 import type { Progress } from '../src/drivers/driver.ts'
 import { currentWatchdog } from '../src/process/watchdog.ts'
 
-const EVERY_MS = 1_000
-const latest = new WeakMap<Context, Progress>()
+const HEARTBEAT_INTERVAL_MS = 1_000
+const progressByActivity = new WeakMap<Context, Progress>()
 
 /** The last amounts that an activity reported, by phase. */
-const amounts = new WeakMap<Context, Map<string, string>>()
-const REMEMBERED_PHASES = 1_000
+const amountsByActivity = new WeakMap<Context, Map<string, string>>()
+const MAX_REMEMBERED_PHASES = 1_000
 
 /** Sets the details of the next heartbeats. The watchdog counts a new phase or a changed amount as progress, but not a repetition. */
 export function reportProgress(activity: Context, progress: Progress): void {
-  latest.set(activity, progress)
-  const byPhase = amounts.get(activity) ?? new Map<string, string>()
-  amounts.set(activity, byPhase)
+  progressByActivity.set(activity, progress)
+  const byPhase = amountsByActivity.get(activity) ?? new Map<string, string>()
+  amountsByActivity.set(activity, byPhase)
   const amount = `${progress.bytes} ${progress.parts}`
   if (byPhase.get(progress.phase) === amount) return
-  if (byPhase.size >= REMEMBERED_PHASES) byPhase.clear()
+  if (byPhase.size >= MAX_REMEMBERED_PHASES) byPhase.clear()
   byPhase.set(progress.phase, amount)
   currentWatchdog()?.noteProgress()
 }
 
 /** Returns the progress that the activity reported last. */
-export const latestProgress = (activity: Context): Progress | undefined => latest.get(activity)
+export const latestProgress = (activity: Context): Progress | undefined => progressByActivity.get(activity)
 
 const checkpoints = new WeakMap<Context, Artifact>()
 
 /** Adds a checkpoint to all further heartbeats. Temporal passes the last heartbeat to the next attempt. */
-export function keepCheckpoint(activity: Context, checkpoint: Artifact): void {
+export function saveCheckpoint(activity: Context, checkpoint: Artifact): void {
   checkpoints.set(activity, checkpoint)
-  beat(activity)
+  sendHeartbeat(activity)
 }
 
 /**
  * Returns the checkpoint of an earlier attempt. Also repeats it in this attempt's heartbeats, so that it survives if this attempt fails
  * early.
  */
-export function keptCheckpoint(activity: Context): Artifact | undefined {
+export function loadCheckpoint(activity: Context): Artifact | undefined {
   const details = activity.info.heartbeatDetails as { checkpoint?: unknown } | undefined
   const { data } = artifactSchema.safeParse(details?.checkpoint)
   if (data && !checkpoints.has(activity)) checkpoints.set(activity, data)
   return data
 }
 
-function beat(activity: Context): void {
+function sendHeartbeat(activity: Context): void {
   const checkpoint = checkpoints.get(activity)
-  activity.heartbeat({ ...latest.get(activity), ...(checkpoint && { checkpoint }) })
+  activity.heartbeat({ ...progressByActivity.get(activity), ...(checkpoint && { checkpoint }) })
 }
 
 /** Sends heartbeats until `body` settles. Nested calls do not start a second timer. */
-export async function beating<T>(activity: Context, body: () => Promise<T>): Promise<T> {
-  if (latest.has(activity)) return body()
+export async function withHeartbeats<T>(activity: Context, body: () => Promise<T>): Promise<T> {
+  if (progressByActivity.has(activity)) return body()
   reportProgress(activity, { phase: 'starting' })
-  keptCheckpoint(activity)
-  beat(activity)
-  const beats = setInterval(() => beat(activity), EVERY_MS)
+  loadCheckpoint(activity)
+  sendHeartbeat(activity)
+  const timer = setInterval(() => sendHeartbeat(activity), HEARTBEAT_INTERVAL_MS)
   try {
     return await body()
   } finally {
-    clearInterval(beats)
+    clearInterval(timer)
   }
 }
 
@@ -71,6 +71,6 @@ export async function beating<T>(activity: Context, body: () => Promise<T>): Pro
  */
 export class HeartbeatInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
-    return beating(Context.current(), () => next(input))
+    return withHeartbeats(Context.current(), () => next(input))
   }
 }

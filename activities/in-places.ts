@@ -1,15 +1,15 @@
 /** Searches the repositories of a source in order: its own repository first, then the replica repositories. */
-import type { Problem } from '../src/catalog/generations.ts'
-import { placesToLook } from '../src/config/copies.ts'
+import type { CatalogProblem } from '../src/catalog/generations.ts'
+import { selectRepositories } from '../src/config/copies.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { firstOf, type PlaceFailure } from '../src/core/places.ts'
+import { tryRepositories, type RepositoryFailure } from '../src/core/places.ts'
 import type { PointSummary } from '../src/core/records.ts'
-import { archiveOf } from '../src/core/transitions.ts'
-import { inTime } from './in-time.ts'
-import { type Services, sourceOf } from './services.ts'
+import { findArchiveClass } from '../src/core/transitions.ts'
+import { withRepositoryTimeout } from './in-time.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
 /** Where a recovery point was found. */
-export interface InPlace {
+export interface PointOrigin {
   /** The replica repository, if it is not the source's own repository. */
   repository?: string
   /** A warning that explains why the source's own repository was not used. */
@@ -19,21 +19,21 @@ export interface InPlace {
 }
 
 /** The recovery points of a source in one repository. */
-export interface Place {
+export interface RepositoryListing {
   repository: string
   points: PointSummary[]
   /** Records in this repository that cannot be trusted. */
-  problems: Problem[]
+  problems: CatalogProblem[]
   /** The only id to consider. Set if an earlier repository has that recovery point in an archive storage class. */
   wanted?: string
 }
 
-export interface Search<T> {
+export interface RepositorySearch<T> {
   source: string
   /** Uses only this repository, without a fallback. */
   repository?: string | undefined
   /** Selects a recovery point in one repository, or throws. */
-  look(place: Place): Promise<T> | T
+  look(place: RepositoryListing): Promise<T> | T
   /** Returns true if the next repository should be tried after this error. */
   goesOn(error: HoldfastError): boolean
   /** Returns the warning for a recovery point that is read from the replica `place` instead of `own`. */
@@ -44,35 +44,38 @@ export interface Search<T> {
  * Returns the first match that is readable at once, or else a match in an archive storage class. If nothing matches, throws the first
  * repository's error with the messages of the others appended.
  */
-export async function lookInPlaces<T extends { id: string }>(services: Services, search: Search<T>): Promise<T & InPlace> {
+export async function searchRepositories<T extends { id: string }>(
+  services: Services,
+  search: RepositorySearch<T>,
+): Promise<T & PointOrigin> {
   const { source } = search
-  const configured = sourceOf(services.config, source)
+  const configured = getSourceConfig(services.config, source)
   const own = configured.repository
-  const places = placesToLook(configured, source, search.repository)
+  const places = selectRepositories(configured, source, search.repository)
   const survey = async (place: string) => (await services.catalog(place)).survey(source)
-  let archived: (T & InPlace) | undefined
-  const look = async (repository: string, [first]: readonly PlaceFailure[]): Promise<(T & InPlace) | undefined> => {
-    const there = await (places.length > 1 ? inTime(survey(repository), repository) : survey(repository))
-    const found = await search.look({ repository, ...there, ...(archived && { wanted: archived.id }) })
+  let archived: (T & PointOrigin) | undefined
+  const searchOne = async (repository: string, [first]: readonly RepositoryFailure[]): Promise<(T & PointOrigin) | undefined> => {
+    const listing = await (places.length > 1 ? withRepositoryTimeout(survey(repository), repository) : survey(repository))
+    const found = await search.look({ repository, ...listing, ...(archived && { wanted: archived.id }) })
     const why = first?.place === own ? search.instead(own, repository, first.error) : undefined
-    const at = { ...found, ...(repository !== own && { repository }), ...(why !== undefined && { instead: why }) }
-    const archive = archiveOf(there.points.find(({ id }) => id === found.id) as PointSummary, there.points)
-    if (archive === undefined) return at
+    const match = { ...found, ...(repository !== own && { repository }), ...(why !== undefined && { instead: why }) }
+    const archive = findArchiveClass(listing.points.find(({ id }) => id === found.id) as PointSummary, listing.points)
+    if (archive === undefined) return match
     // Continues, because another repository may have the same recovery point in a readable storage class.
-    archived ??= { ...at, archived: archive }
+    archived ??= { ...match, archived: archive }
     return undefined
   }
-  const { given = archived, failures } = await firstOf(places, look, (error) => search.goesOn(error))
+  const { given = archived, failures } = await tryRepositories(places, searchOne, (error) => search.goesOn(error))
   if (given) return given
-  throw ofAll(failures)
+  throw combineFailures(failures)
 }
 
 /** Appends the messages of the other repositories to the first error, to show that they were tried too. */
-function ofAll([first, ...others]: readonly PlaceFailure[]): unknown {
+function combineFailures([first, ...others]: readonly RepositoryFailure[]): unknown {
   if (!first || others.length === 0) return first?.error
   const { code, message, object, next, details, retryable } = first.error
-  const said = others.map(({ place, error }) => `${place}: ${error.message}`)
-  return new HoldfastError(code, [message, ...said].join('; in '), {
+  const otherMessages = others.map(({ place, error }) => `${place}: ${error.message}`)
+  return new HoldfastError(code, [message, ...otherMessages].join('; in '), {
     ...(object !== undefined && { object }),
     next,
     details,

@@ -3,10 +3,10 @@ import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { SourceDriver } from '../src/drivers/driver.ts'
-import type { RunningContext } from './context.ts'
-import { type Services, sourceOf } from './services.ts'
+import type { AttemptContext } from './context.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
-type Destroyer = Pick<SourceDriver, 'destroy'>
+type InstanceDestroyer = Pick<SourceDriver, 'destroy'>
 
 /**
  * Returns the directory of an instance below the source's scratch directory.
@@ -20,22 +20,22 @@ export function instanceDir(services: Services, source: string, instance: string
       next: 'use the name that the recovery printed, like pitr-20260115T120000000Z',
     })
   }
-  return join(services.scratchRoot(sourceOf(services.config, source)), instance)
+  return join(services.scratchRoot(getSourceConfig(services.config, source)), instance)
 }
 
 /**
  * Runs `fill` with an instance that belongs to this attempt alone, so that a stale attempt cannot delete the instance of a later attempt.
  * Removes the instances of earlier attempts first. Removes its own instance if it fails or has become stale.
  */
-export async function withOwnInstance<T>(
-  context: RunningContext,
-  driver: Destroyer,
+export async function withAttemptInstance<T>(
+  context: AttemptContext,
+  driver: InstanceDestroyer,
   { dir, instance }: { dir: string; instance: string },
   fill: (own: { dir: string; instance: string }) => Promise<T>,
 ): Promise<T> {
-  const ofTry = (attempt: number) => (attempt > 1 ? `-${attempt}` : '')
-  for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: `${dir}${ofTry(earlier)}` })
-  const own = { dir: `${dir}${ofTry(context.attempt)}`, instance: `${instance}${ofTry(context.attempt)}` }
+  const attemptSuffix = (attempt: number) => (attempt > 1 ? `-${attempt}` : '')
+  for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: `${dir}${attemptSuffix(earlier)}` })
+  const own = { dir: `${dir}${attemptSuffix(context.attempt)}`, instance: `${instance}${attemptSuffix(context.attempt)}` }
   try {
     const filled = await fill(own)
     await context.requireCurrent()
@@ -47,17 +47,17 @@ export async function withOwnInstance<T>(
 }
 
 /** Lists the existing directories of an instance, one per attempt. */
-export async function instanceFolders(dir: string): Promise<string[]> {
+export async function listInstanceDirs(dir: string): Promise<string[]> {
   const name = basename(dir)
   const entries = await readdir(dirname(dir)).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return [] as string[]
     throw error
   })
-  const ofTry = (entry: string) => entry.startsWith(`${name}-`) && /^\d+$/.test(entry.slice(name.length + 1))
-  return entries.filter((entry) => entry === name || ofTry(entry)).map((entry) => join(dirname(dir), entry))
+  const isRetryDir = (entry: string) => entry.startsWith(`${name}-`) && /^\d+$/.test(entry.slice(name.length + 1))
+  return entries.filter((entry) => entry === name || isRetryDir(entry)).map((entry) => join(dirname(dir), entry))
 }
 
 /** Stops and removes the instances of all attempts. */
-export async function destroyInstances(driver: Destroyer, dir: string): Promise<void> {
-  for (const folder of await instanceFolders(dir)) await driver.destroy({ dir: folder })
+export async function destroyInstances(driver: InstanceDestroyer, dir: string): Promise<void> {
+  for (const folder of await listInstanceDirs(dir)) await driver.destroy({ dir: folder })
 }

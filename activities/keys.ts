@@ -1,11 +1,11 @@
 /** Activities that check that old recovery points can still be decrypted, and rotate their keys to the current recipients. */
-import type { KeyCheck, OldestOpened } from '../src/contract/results.ts'
+import type { KeyCheck, DecryptionCheck } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { archiveOf } from '../src/core/transitions.ts'
-import { openArtifact } from '../src/pipeline/open-artifact.ts'
-import { type RunningContext, withProgress } from './context.ts'
-import { createRotation, placesOf } from './rotate-keys.ts'
-import { openSource, type Services } from './services.ts'
+import { findArchiveClass } from '../src/core/transitions.ts'
+import { checkDecryptable } from '../src/pipeline/open-artifact.ts'
+import { type AttemptContext, withProgress } from './context.ts'
+import { createKeyRotationActivities, listOwnAndReplicaRepositories } from './rotate-keys.ts'
+import { openSourceRepository, type Services } from './services.ts'
 
 /** Creates the activities that check and rotate encryption keys. */
 export function createKeyActivities(services: Services) {
@@ -13,7 +13,7 @@ export function createKeyActivities(services: Services) {
   const { identityFile } = config.encryption
 
   return {
-    ...createRotation(services),
+    ...createKeyRotationActivities(services),
 
     /**
      * Decrypts the smallest encrypted artifact of the oldest readable recovery point in each repository.
@@ -24,19 +24,19 @@ export function createKeyActivities(services: Services) {
       return withProgress(async (context) => {
         const own = await openOldest(context, source, undefined)
         const copies: NonNullable<KeyCheck['copies']> = []
-        for (const repository of placesOf(config, source))
+        for (const repository of listOwnAndReplicaRepositories(config, source))
           if (repository !== undefined) copies.push({ repository, ...(await openOldest(context, source, repository)) })
         return { source, ...own, ...(copies.length > 0 && { copies }) }
       })
     },
   }
 
-  async function openOldest(context: RunningContext, source: string, repository: string | undefined): Promise<OldestOpened> {
-    const { store, catalog } = await openSource(services, source, repository)
+  async function openOldest(context: AttemptContext, source: string, repository: string | undefined): Promise<DecryptionCheck> {
+    const { store, catalog } = await openSourceRepository(services, source, repository)
     const points = await catalog.listPoints(source)
-    const readable = points.filter((point) => archiveOf(point, points) === undefined)
+    const readable = points.filter((point) => findArchiveClass(point, points) === undefined)
     const archived = points.length - readable.length
-    const passed = archived > 0 ? { archived } : {}
+    const skipped = archived > 0 ? { archived } : {}
     for (const { id } of readable) {
       const { manifest } = await catalog.readManifest(source, id)
       const encrypted = manifest.artifacts.filter(({ encryption }) => encryption === 'age')
@@ -44,12 +44,12 @@ export function createKeyActivities(services: Services) {
       if (!smallest) continue
       context.onProgress({ phase: `open ${smallest.key}` })
       const options = { store, identityFile, headersOf: catalog.headers(), signal: context.signal }
-      const looked = await openArtifact(smallest, options).catch((error: unknown) => {
-        throw repository === undefined ? error : inCopy(source, repository, error)
+      const looked = await checkDecryptable(smallest, options).catch((error: unknown) => {
+        throw repository === undefined ? error : addReplicaHint(source, repository, error)
       })
-      return { point: id, part: smallest.part, looked, ...passed }
+      return { point: id, part: smallest.part, looked, ...skipped }
     }
-    return passed
+    return skipped
   }
 }
 /** The activities that check and rotate encryption keys. */
@@ -58,7 +58,7 @@ export type KeyActivities = ReturnType<typeof createKeyActivities>
 /**
  * Adds a hint to KEY_WRONG in a replica: a rotation writes its key notes to the source's own repository, so they must be replicated too.
  */
-function inCopy(source: string, repository: string, error: unknown): unknown {
+function addReplicaHint(source: string, repository: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'KEY_WRONG') return error
   return new HoldfastError('KEY_WRONG', `${error.message} in ${repository}`, {
     ...(error.object !== undefined && { object: error.object }),

@@ -4,7 +4,7 @@ import { acquireSignal, lockQuery, type LockRequest, type LockView } from '../sr
 import { CONTROL_QUEUE } from '../src/contract/vocabulary.ts'
 
 /** Timeout of the query for the current holder. If it expires, the run still waits for the lock. */
-const ANSWER_MS = 10_000
+const QUERY_TIMEOUT_MS = 10_000
 
 /** Creates the activities that request a lock and check whether its holder is still running. */
 export function createLockActivities({ client }: { client: Client }) {
@@ -26,7 +26,7 @@ export function createLockActivities({ client }: { client: Client }) {
       // A failover preempts the holder within seconds, and must not be delayed by a query.
       if (!request.wait || request.work === 'failover') return {}
       const { holder } = await client.connection
-        .withDeadline(Date.now() + ANSWER_MS, () => lock.query(lockQuery))
+        .withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => lock.query(lockQuery))
         .catch((): Partial<LockView> => ({}))
       return holder && holder.workflowId !== request.workflowId ? { behind: `${holder.what} (${holder.workflowId})` } : {}
     },

@@ -6,27 +6,27 @@
  */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
-import { NORMAL, type TurnOptions, type Turns } from '../src/pipeline/turns.ts'
-import type { AdoptActivities } from './adopt.ts'
+import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../src/pipeline/turns.ts'
+import type { ImportActivities } from './adopt.ts'
 import type { BackupActivities } from './backup.ts'
-import type { CopyActivities } from './copies.ts'
+import type { ReplicationActivities } from './copies.ts'
 import { reportProgress } from './heartbeat.ts'
 import type { KeyActivities } from './keys.ts'
-import type { ProofActivities } from './proof.ts'
-import type { RecoverActivities } from './recover.ts'
+import type { VerifyActivities } from './proof.ts'
+import type { PitrActivities } from './recover.ts'
 import type { RestoreActivities } from './restore.ts'
 import type { RetentionActivities } from './retention.ts'
 
-type Steps = AdoptActivities &
+type DataActivities = ImportActivities &
   BackupActivities &
-  CopyActivities &
+  ReplicationActivities &
   KeyActivities &
-  ProofActivities &
-  RecoverActivities &
+  VerifyActivities &
+  PitrActivities &
   RestoreActivities &
   RetentionActivities
 
-const LONG = [
+const LONG_ACTIVITIES = [
   'adoptBackup',
   'copyLogs',
   'copyPoint',
@@ -39,36 +39,36 @@ const LONG = [
   'rotateKeys',
   'snapshot',
   'upload',
-] as const satisfies readonly (keyof Steps)[]
+] as const satisfies readonly (keyof DataActivities)[]
 
-const isLong = (step: string): boolean => (LONG as readonly string[]).includes(step)
+const isLongActivity = (step: string): boolean => (LONG_ACTIVITIES as readonly string[]).includes(step)
 
 /** Makes long activities wait for a free slot, and reports the wait as progress. */
-export class LongStepInterceptor implements ActivityInboundCallsInterceptor {
-  readonly #turns: Turns
+export class ConcurrencyLimitInterceptor implements ActivityInboundCallsInterceptor {
+  readonly #turns: Semaphore
 
-  constructor(turns: Turns) {
-    this.#turns = turns
+  constructor(semaphore: Semaphore) {
+    this.#turns = semaphore
   }
 
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
     const activity = Context.current()
-    if (!isLong(activity.info.activityType)) return next(input)
+    if (!isLongActivity(activity.info.activityType)) return next(input)
     const begin = () => {
       reportProgress(activity, { phase: 'starting' })
       return next(input)
     }
     return this.#turns.run(begin, {
-      ...turnOf(activity),
+      ...getSlotRequest(activity),
       onWait: (behind) => reportProgress(activity, { phase: 'waiting for a free slot', behind }),
     })
   }
 }
 
 /** Returns the name and priority with which an activity waits for a slot. The workflow sets the priority; lower values go first. */
-export function turnOf({ info, cancellationSignal }: Pick<Context, 'info' | 'cancellationSignal'>): TurnOptions {
+export function getSlotRequest({ info, cancellationSignal }: Pick<Context, 'info' | 'cancellationSignal'>): SemaphoreTaskOptions {
   const { workflowExecution, activityType } = info
-  const priority = info.priority?.priorityKey ?? NORMAL
+  const priority = info.priority?.priorityKey ?? NORMAL_PRIORITY
   return {
     signal: cancellationSignal,
     name: workflowExecution?.workflowId ?? activityType,

@@ -1,13 +1,13 @@
 /** Activities that run and check a configured schema migration, and prepare its rollback. */
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Command } from '../src/process/command.ts'
-import { markOf, stopMarked } from '../src/process/marked.ts'
+import { markerEnv, stopMarked } from '../src/process/marked.ts'
 import { run } from '../src/process/run.ts'
-import { type RunningContext, withProgress } from './context.ts'
-import { refuseOwnDatabase } from './own-database.ts'
-import { type Services, sourceOf } from './services.ts'
+import { type AttemptContext, withProgress } from './context.ts'
+import { refuseSelfRestore } from './own-database.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
-export interface Migration {
+export interface MigrationRequest {
   source: string
   /** The name of a migration in the source's configuration. */
   run: string
@@ -16,8 +16,8 @@ export interface Migration {
 
 /** Creates the activities of the migration workflow. */
 export function createMigrateActivities(services: Services) {
-  const migrationOf = ({ source, run: name }: Migration) => {
-    const { migrations } = sourceOf(services.config, source)
+  const getMigration = ({ source, run: name }: MigrationRequest) => {
+    const { migrations } = getSourceConfig(services.config, source)
     const found = migrations[name]
     if (found) return found
     const known = Object.keys(migrations).join(', ')
@@ -26,7 +26,7 @@ export function createMigrateActivities(services: Services) {
       next: known ? `choose one of ${known}` : `add it with its command to sources.${source}.migrations in holdfast.yaml`,
     })
   }
-  const live = async (source: string) => {
+  const requireInPlaceSupport = async (source: string) => {
     const driver = await services.driver(source)
     if (driver.live) return driver.live
     throw new HoldfastError(
@@ -40,44 +40,44 @@ export function createMigrateActivities(services: Services) {
   }
   return {
     /** Validates the request before anything changes. `checked` is true if the migration has a check command. */
-    async planMigration(migration: Migration): Promise<{ checked: boolean }> {
-      const { check } = migrationOf(migration)
-      refuseOwnDatabase(services.config, migration.source)
-      await live(migration.source)
+    async planMigration(migration: MigrationRequest): Promise<{ checked: boolean }> {
+      const { check } = getMigration(migration)
+      refuseSelfRestore(services.config, migration.source)
+      await requireInPlaceSupport(migration.source)
       return { checked: check !== undefined }
     },
 
     /** Must not be retried, because a partial run may have had side effects. */
-    async runMigration(migration: Migration): Promise<{ said: string }> {
-      return withProgress((context) => runCommand(migrationOf(migration).run, migration, context))
+    async runMigration(migration: MigrationRequest): Promise<{ said: string }> {
+      return withProgress((context) => runCommand(getMigration(migration).run, migration, context))
     },
 
-    async checkMigration(migration: Migration): Promise<{ said: string }> {
-      const { check } = migrationOf(migration)
+    async checkMigration(migration: MigrationRequest): Promise<{ said: string }> {
+      const { check } = getMigration(migration)
       return check ? withProgress((context) => runCommand(check, migration, context)) : { said: '' }
     },
 
     /** Stops any processes of the migration that are still running, for example after their worker died or timed out. */
     async endMigration(): Promise<void> {
-      await withProgress((context) => stopMarked(markOfRun(context)))
+      await withProgress((context) => stopMarked(getProcessMarker(context)))
     },
 
     async liveFingerprint({ source }: { source: string }): Promise<{ fingerprint: string }> {
-      return { fingerprint: await (await live(source)).fingerprint() }
+      return { fingerprint: await (await requireInPlaceSupport(source)).fingerprint() }
     },
   }
 }
 /** The activities of the migration workflow. */
 export type MigrateActivities = ReturnType<typeof createMigrateActivities>
 
-const markOfRun = ({ workflowId, runId }: RunningContext): string => `${workflowId}/${runId}`
+const getProcessMarker = ({ workflowId, runId }: AttemptContext): string => `${workflowId}/${runId}`
 
-async function runCommand(command: readonly string[], migration: Migration, context: RunningContext): Promise<{ said: string }> {
+async function runCommand(command: readonly string[], migration: MigrationRequest, context: AttemptContext): Promise<{ said: string }> {
   const [program = '', ...args] = command.map((word) => word.replaceAll('{schemaVersion}', String(migration.schemaVersion)))
-  const marked: Command = { program, args, env: markOf(markOfRun(context)) }
+  const marked: Command = { program, args, env: markerEnv(getProcessMarker(context)) }
   const { stdout } = await run(marked, { signal: context.signal })
-  return { said: stdout.trim().split('\n').slice(-LINES).join('\n').slice(-CHARACTERS) }
+  return { said: stdout.trim().split('\n').slice(-MAX_OUTPUT_LINES).join('\n').slice(-MAX_OUTPUT_CHARACTERS) }
 }
 /** Only the end of the command's output goes into the workflow history. */
-const LINES = 5
-const CHARACTERS = 1000
+const MAX_OUTPUT_LINES = 5
+const MAX_OUTPUT_CHARACTERS = 1000

@@ -2,47 +2,48 @@
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { dataPrefix } from '../src/catalog/keys.ts'
 import type { Config } from '../src/config/schema.ts'
-import type { Moved } from '../src/contract/results.ts'
+import type { TransitionSummary } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Artifact } from '../src/core/records.ts'
-import { isArchive } from '../src/core/storage-classes.ts'
+import { isArchiveClass } from '../src/core/storage-classes.ts'
 import type { Transition, TransitionPlan } from '../src/core/transitions.ts'
-import { requireStored } from '../src/pipeline/download.ts'
+import { requireStoredObject } from '../src/pipeline/download.ts'
 import type { ObjectInfo, Store } from '../src/storage/store.ts'
 import { withProgress } from './context.ts'
-import { keepHeaders } from './keep-headers.ts'
-import { openSource, type Services } from './services.ts'
+import { saveEncryptionHeaders } from './keep-headers.ts'
+import { openSourceRepository, type Services } from './services.ts'
 
-interface Moving {
+interface MovePointsInput {
   source: string
   repository?: string
   move: TransitionPlan['move']
 }
 
 /** Returns the storage class transitions of a repository. Only S3 repositories have any. */
-export function transitionsOf({ repositories }: Config, repository: string): readonly Transition[] {
+export function getTransitions({ repositories }: Config, repository: string): readonly Transition[] {
   const found = repositories[repository]
   return found?.type === 's3' ? (found.transitions ?? []) : []
 }
 
 /** Creates the activity that moves recovery points between storage classes. */
-export function createMoves(services: Services) {
+export function createStorageClassActivities(services: Services) {
   return {
     /** Moves exactly the listed recovery points. Idempotent: objects that are already in the target class are skipped. */
-    async movePoints({ source, repository, move }: Moving): Promise<Moved> {
+    async movePoints({ source, repository, move }: MovePointsInput): Promise<TransitionSummary> {
       return withProgress(async (context) => {
         const { workflowId, runId } = context
-        const { store, catalog } = await openSource(services, source, repository)
-        const moved: Moved = { objects: 0, bytes: 0, locked: 0 }
+        const { store, catalog } = await openSourceRepository(services, source, repository)
+        const moved: TransitionSummary = { objects: 0, bytes: 0, locked: 0 }
         for (const { id, storageClass } of move) {
           await context.requireCurrent()
           const manifest = await catalog.findManifest(source, id)
-          if (manifest && isArchive(storageClass)) await keepHeaders({ store, catalog, run: { workflowId, runId } }, manifest)
+          if (manifest && isArchiveClass(storageClass))
+            await saveEncryptionHeaders({ store, catalog, run: { workflowId, runId } }, manifest)
           const { artifacts = [] } = manifest ?? {}
-          const named = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
-          await mapConcurrently(await movableTo(storageClass, store, dataPrefix(source, id)), async ({ key, size }) => {
+          const artifactsByKey = new Map(artifacts.map((artifact) => [artifact.key, artifact]))
+          await mapConcurrently(await listMovableObjects(storageClass, store, dataPrefix(source, id)), async ({ key, size }) => {
             context.signal.throwIfAborted()
-            const problem = await problemOf(store, key, named.get(key))
+            const problem = await findObjectProblem(store, key, artifactsByKey.get(key))
             if (problem !== undefined) {
               moved.unlike = { objects: (moved.unlike?.objects ?? 0) + 1, first: moved.unlike?.first ?? problem }
               return
@@ -65,10 +66,10 @@ export function createMoves(services: Services) {
  * Returns the reason why an object must not be moved. A move copies the object, so a damaged copy would pass as valid and could displace an
  * intact older version.
  */
-async function problemOf(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
+async function findObjectProblem(store: Store, key: string, artifact: Artifact | undefined): Promise<string | undefined> {
   if (!artifact) return `the manifest of its recovery point does not list ${key}`
   try {
-    await requireStored(store, artifact)
+    await requireStoredObject(store, artifact)
     return undefined
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') throw error
@@ -80,8 +81,9 @@ async function problemOf(store: Store, key: string, artifact: Artifact | undefin
  * Lists the objects to move. Objects in a different archive class cannot be moved. Objects already in the target class are included,
  * because an earlier move may have left an old version.
  */
-async function movableTo(storageClass: string, store: Store, prefix: string): Promise<ObjectInfo[]> {
+async function listMovableObjects(storageClass: string, store: Store, prefix: string): Promise<ObjectInfo[]> {
   const found: ObjectInfo[] = []
-  for await (const info of store.list(prefix)) if (!isArchive(info.storageClass) || info.storageClass === storageClass) found.push(info)
+  for await (const info of store.list(prefix))
+    if (!isArchiveClass(info.storageClass) || info.storageClass === storageClass) found.push(info)
   return found
 }

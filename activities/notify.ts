@@ -1,16 +1,16 @@
 /** Activities that detect incidents and send notifications and monitoring pings. */
 import type { Client } from '@temporalio/client'
 import { Context } from '@temporalio/activity'
-import type { Due, Message, Ping, Watch } from '../src/contract/notify.ts'
+import type { PendingNotifications, NotificationMessage, BackupPing, NotifyState } from '../src/contract/notify.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { dueNow } from '../src/notify/look.ts'
-import { ping, send } from '../src/notify/send.ts'
+import { planNotifications } from '../src/notify/look.ts'
+import { sendPing, send } from '../src/notify/send.ts'
 import { failureOf } from '../src/runs/failure.ts'
-import { createCollect } from '../src/state/collect.ts'
+import { createOverviewCollector } from '../src/state/collect.ts'
 import { failedRuns } from '../src/state/failed-runs.ts'
-import { SWITCHES } from '../src/state/groups.ts'
-import type { Overview, RunSeen } from '../src/state/overview.ts'
+import { SWITCH_WORKFLOWS } from '../src/state/groups.ts'
+import type { Overview, RunListing } from '../src/state/overview.ts'
 import type { Services } from './services.ts'
 
 /** The activities of the notification workflow. */
@@ -20,30 +20,30 @@ export interface NotifyActivities {
    *
    * @throws TEMPORAL_UNREACHABLE if runs cannot be listed, because their incidents would wrongly appear resolved.
    */
-  lookForIncidents(before: Watch | null): Promise<Due>
+  lookForIncidents(before: NotifyState | null): Promise<PendingNotifications>
   /** Sends one message. `lacking` describes a partial failure, such as email recipients that the server rejected. */
-  sendMessage(message: Message): Promise<{ lacking?: string }>
+  sendMessage(message: NotificationMessage): Promise<{ lacking?: string }>
   /** Pings the monitor of a source, or the heartbeat monitor if no source is given. */
-  ping(about: Partial<Ping>): Promise<void>
+  ping(about: Partial<BackupPing>): Promise<void>
 }
 
 /** Creates the activities of the notification workflow. */
 export function createNotifyActivities(services: Services): NotifyActivities {
   const { config } = services
-  const collect = createCollect({ config, services, client: async () => services.client })
-  const said = new Map<string, string>()
+  const collect = createOverviewCollector({ config, services, client: async () => services.client })
+  const descriptionCache = new Map<string, string>()
   return {
     async lookForIncidents(before) {
       const overview = await collect()
       if (overview.temporal !== undefined) throw new HoldfastError('TEMPORAL_UNREACHABLE', overview.temporal)
-      const reasons = await reasonsOf(overview, services.client, said)
-      return dueNow({ overview, reasons }, config, before ?? (await lastWatch(services.client)))
+      const reasons = await describeFinishedRuns(overview, services.client, descriptionCache)
+      return planNotifications({ overview, reasons }, config, before ?? (await readLastNotifyState(services.client)))
     },
     async sendMessage(message) {
       const lacking = await send(config, message, Context.current().cancellationSignal)
       return lacking === undefined ? {} : { lacking }
     },
-    ping: (about) => ping(config, about),
+    ping: (about) => sendPing(config, about),
   }
 }
 
@@ -51,7 +51,7 @@ export function createNotifyActivities(services: Services): NotifyActivities {
  * Reads the result of the last completed run. Temporal should pass it to the next run of a schedule, but server 1.31 does not. Without it,
  * every incident would be reported again each minute.
  */
-async function lastWatch({ workflow }: Client): Promise<Watch | undefined> {
+async function readLastNotifyState({ workflow }: Client): Promise<NotifyState | undefined> {
   for await (const { workflowId, runId } of workflow.list({
     query: "WorkflowType = 'notify' AND ExecutionStatus = 'Completed'",
     pageSize: 1,
@@ -61,26 +61,26 @@ async function lastWatch({ workflow }: Client): Promise<Watch | undefined> {
 }
 
 /** Returns a description of each finished run that a notification may mention, by workflow id. Each run is fetched only once. */
-async function reasonsOf(overview: Overview, client: Client, said: Map<string, string>): Promise<Map<string, string>> {
+async function describeFinishedRuns(overview: Overview, client: Client, cache: Map<string, string>): Promise<Map<string, string>> {
   const { groups } = overview
   const runs = [...overview.runs, ...overview.failures]
   const causes = overview.reasons.map(({ run }) => runs.find(({ workflowId, outcome }) => workflowId === run && outcome === 'failed'))
   const ended = [...failedRuns(overview), ...causes]
-  const switches = groups.map(({ group }) => runs.find(({ type, about }) => about === group && SWITCHES.includes(type)))
+  const switches = groups.map(({ group }) => runs.find(({ type, about }) => about === group && SWITCH_WORKFLOWS.includes(type)))
   const reasons = new Map<string, string>()
   for (const run of new Set([...ended, ...switches])) {
     if (run?.endedAt === undefined) continue
     // All failovers of a group have the same workflow id, so the key includes the start time.
     const key = `${run.workflowId} ${run.startedAt}`
-    const words = said.get(key) ?? (await wordsOf(run, client))
-    said.set(key, words)
-    reasons.set(run.workflowId, words)
+    const description = cache.get(key) ?? (await describeRunResult(run, client))
+    cache.set(key, description)
+    reasons.set(run.workflowId, description)
   }
-  for (const key of said.keys()) if (!runs.some(({ workflowId, startedAt }) => key === `${workflowId} ${startedAt}`)) said.delete(key)
+  for (const key of cache.keys()) if (!runs.some(({ workflowId, startedAt }) => key === `${workflowId} ${startedAt}`)) cache.delete(key)
   return reasons
 }
 
-async function wordsOf({ workflowId }: RunSeen, client: Client): Promise<string> {
+async function describeRunResult({ workflowId }: RunListing, client: Client): Promise<string> {
   try {
     const { to, rtoSeconds, loss } = (await client.workflow.getHandle(workflowId).result()) as WorkflowResult<'failover'>
     return `${to} is the primary now, after ${Math.round(rtoSeconds)} s; ${loss.text}`

@@ -1,6 +1,6 @@
 import type { Config } from '../src/config/schema.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { sourceOf } from './services.ts'
+import { getSourceConfig } from './services.ts'
 
 /**
  * Refuses to restore in place the database of the Temporal server that runs Holdfast (`temporalPersistence`). That would roll back the
@@ -8,8 +8,8 @@ import { sourceOf } from './services.ts'
  *
  * @throws SOURCE_UNFIT for such a source.
  */
-export function refuseOwnDatabase(config: Config, name: string): void {
-  const source = sourceOf(config, name)
+export function refuseSelfRestore(config: Config, name: string): void {
+  const source = getSourceConfig(config, name)
   if (!('temporalPersistence' in source) || !source.temporalPersistence) return
   throw new HoldfastError(
     'SOURCE_UNFIT',

@@ -1,27 +1,27 @@
 /** Failover activities that need only network access: DNS updates, test writes, fence commands and liveness probes. */
 import type { CommandFenceConfig } from '../src/config/schema.ts'
-import type { FenceSummary, GoodWrite, TrafficSummary } from '../src/contract/failover.ts'
+import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../src/contract/failover.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { runChecks } from '../src/failover/checks/index.ts'
-import { writeAsClients } from '../src/failover/database/canary.ts'
-import { connectionOf, type Site } from '../src/failover/database/site.ts'
+import { runServiceChecks } from '../src/failover/checks/index.ts'
+import { writeCanaryAsClient } from '../src/failover/database/canary.ts'
+import { siteConnectionString, type Site } from '../src/failover/database/site.ts'
 import { isListening } from '../src/failover/database/witnesses.ts'
-import { commandFence, releaseCommandFence } from '../src/failover/fences/command.ts'
-import { createTraffic, type RecordState } from '../src/failover/traffic/index.ts'
+import { fenceByCommand, releaseCommandFence } from '../src/failover/fences/command.ts'
+import { createDnsProvider, type DnsRecordState } from '../src/failover/traffic/index.ts'
 import { withProgress } from './context.ts'
 import { createPlanActivities } from './plan.ts'
 import type { Services } from './services.ts'
-import { createLifeActivities } from './signs-of-life.ts'
-import { groupOf, placeAt, siteOf } from './sites.ts'
+import { createLivenessActivities } from './signs-of-life.ts'
+import { getFailoverGroup, resolveGroupAndSite, resolveSite } from './sites.ts'
 
 /** Creates the failover activities that run on the control queue, including planning. */
-export function createPairActivities(services: Services) {
+export function createFailoverActivities(services: Services) {
   const { config } = services
   return {
     ...createPlanActivities(services),
-    ...createLifeActivities(services),
+    ...createLivenessActivities(services),
     async describeGroup({ group }: { group: string }) {
-      const found = groupOf(config, group)
+      const found = getFailoverGroup(config, group)
       return {
         source: found.source,
         /** All sources that follow the primary. Their backups are blocked during a failover. */
@@ -40,12 +40,12 @@ export function createPairActivities(services: Services) {
      */
     async updateDns({ group, to, previous }: { group: string; to: string; previous: unknown[] }): Promise<TrafficSummary> {
       return withProgress(async ({ signal }) => {
-        const found = groupOf(config, group)
+        const found = getFailoverGroup(config, group)
         const summary: TrafficSummary = { changed: false, confirmedBy: [], oldAnswersUntil: '', previous: [] }
         for (const [index, traffic] of found.traffic.entries()) {
-          const before = previous[index] as RecordState | null
+          const before = previous[index] as DnsRecordState | null
           const destination = { site: to, address: found.sites[to]?.address ?? '' }
-          const report = await (await createTraffic(traffic)).move(destination, { signal, ...(before && { previous: before }) })
+          const report = await (await createDnsProvider(traffic)).move(destination, { signal, ...(before && { previous: before }) })
           summary.changed ||= report.changed
           summary.confirmedBy.push(...report.confirmedBy)
           summary.previous.push(report.previous)
@@ -60,12 +60,12 @@ export function createPairActivities(services: Services) {
      *
      * @throws CHECK_FAILED if a check fails.
      */
-    async firstGoodWrite({ group, site, epoch }: { group: string; site: string; epoch: number }): Promise<GoodWrite> {
+    async firstGoodWrite({ group, site, epoch }: { group: string; site: string; epoch: number }): Promise<FirstWriteSummary> {
       return withProgress(async ({ signal }) => {
-        const found = groupOf(config, group)
-        const place = await siteOf(found, site, signal)
-        const { at } = await writeAsClients(place, { epoch, note: 'first successful write' })
-        const checks = await runChecks(found.checks, { connection: connectionOf(place) }, signal)
+        const found = getFailoverGroup(config, group)
+        const primary = await resolveSite(found, site, signal)
+        const { at } = await writeCanaryAsClient(primary, { epoch, note: 'first successful write' })
+        const checks = await runServiceChecks(found.checks, { connection: siteConnectionString(primary) }, signal)
         const failed = checks.filter((check) => !check.ok)
         if (failed.length > 0)
           throw new HoldfastError('CHECK_FAILED', failed.map((check) => `${check.name}: ${check.detail}`).join('; '), { object: group })
@@ -80,10 +80,10 @@ export function createPairActivities(services: Services) {
      */
     async fenceByCommand({ group, site }: { group: string; site: string }): Promise<FenceSummary> {
       return withProgress(async ({ signal }) => {
-        const fence = commandFor(config, group, site)
-        if (!fence) throw await unfenceable(await placeAt(config, { group, site }, signal))
+        const fence = findFenceCommand(config, group, site)
+        if (!fence) throw await noFenceCommandError(await resolveGroupAndSite(config, { group, site }, signal))
         const started = Date.now()
-        await commandFence({ ...fence, signal })
+        await fenceByCommand({ ...fence, signal })
         return {
           proved: true,
           how: 'command',
@@ -102,7 +102,7 @@ export function createPairActivities(services: Services) {
      */
     async releaseFence({ group, site }: { group: string; site: string }): Promise<void> {
       await withProgress(async ({ signal }) => {
-        const fence = commandFor(config, group, site)
+        const fence = findFenceCommand(config, group, site)
         if (!fence) return
         if (!fence.release)
           throw new HoldfastError('FENCE_UNPROVEN', `Cannot end the isolation of the host of ${site}: its fence has no release command`, {
@@ -116,23 +116,23 @@ export function createPairActivities(services: Services) {
 }
 
 /** Builds the error for a site without a fence command. Suggests a manual confirmation only if the site's database does not respond. */
-async function unfenceable({ site }: { site: Site }): Promise<HoldfastError> {
-  const silent = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
+async function noFenceCommandError({ site }: { site: Site }): Promise<HoldfastError> {
+  const reason = `the worker on the host of ${site.name} does not answer, and the group has no command that fences ${site.name}`
   if (!(await isListening(site)))
-    return new HoldfastError('FENCE_UNPROVEN', silent, {
+    return new HoldfastError('FENCE_UNPROVEN', reason, {
       object: site.name,
       next: 'make sure that the host accepts no writes, then confirm it with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
     })
-  return new HoldfastError('FENCE_UNPROVEN', `${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${silent}`, {
+  return new HoldfastError('FENCE_UNPROVEN', `${site.name} is alive: its server answers at ${site.address}:${site.port}; only ${reason}`, {
     object: site.name,
     next: `start a worker there: holdfast worker --roles host:${site.host}; then holdfast retry-step <run> <step> --reason <text>. Or abort: nothing has changed yet`,
   })
 }
 
 /** Returns the fence command of exactly this site. The other site's command would isolate the healthy host. */
-function commandFor(config: Services['config'], group: string, site: string) {
-  return groupOf(config, group).fence.find((one) => one.type === 'command' && one.site === site) as CommandFenceConfig | undefined
+function findFenceCommand(config: Services['config'], group: string, site: string) {
+  return getFailoverGroup(config, group).fence.find((one) => one.type === 'command' && one.site === site) as CommandFenceConfig | undefined
 }
 
 /** The failover activities that run on the control queue. */
-export type PairActivities = ReturnType<typeof createPairActivities>
+export type FailoverActivities = ReturnType<typeof createFailoverActivities>

@@ -1,40 +1,45 @@
 /** Builds the plan of a failover, failback or standby rebuild: direction, readiness checks, replication lag and DNS state. */
 import { blake3 } from '@napi-rs/blake-hash'
 import type { FailoverGroupConfig, TrafficConfig } from '../src/config/schema.ts'
-import type { PairMode, PairPlan, SiteFacts } from '../src/contract/failover.ts'
-import { bytesOf, seconds } from '../src/core/duration.ts'
+import type { FailoverMode, FailoverPlan, SiteFacts } from '../src/contract/failover.ts'
+import { parseSizeBytes, parseDurationSeconds } from '../src/core/duration.ts'
 import { messageOf } from '../src/core/errors.ts'
-import { span } from '../src/core/readable.ts'
-import { type Lag, lagOf } from '../src/failover/database/replication.ts'
-import { serverFindings } from '../src/failover/database/server-findings.ts'
+import { formatDuration } from '../src/core/readable.ts'
+import { type ReplicationLag, measureLag } from '../src/failover/database/replication.ts'
+import { checkServerHealth } from '../src/failover/database/server-findings.ts'
 import type { Site } from '../src/failover/database/site.ts'
-import { leftSlots } from '../src/failover/left-slots.ts'
+import { checkMissingSlots } from '../src/failover/left-slots.ts'
 import { isListening } from '../src/failover/database/witnesses.ts'
-import { createTraffic, type RecordState } from '../src/failover/traffic/index.ts'
-import { type Judged, judge } from '../src/failover/judge.ts'
-import { archiveOf } from './archive.ts'
+import { createDnsProvider, type DnsRecordState } from '../src/failover/traffic/index.ts'
+import { type FailoverDecision, decideFailover } from '../src/failover/judge.ts'
+import { createWalCommands } from './archive.ts'
 import { withProgress } from './context.ts'
 import type { Services } from './services.ts'
-import { groupOf, siteOf } from './sites.ts'
+import { getFailoverGroup, resolveSite } from './sites.ts'
 
 /** The state of each site, by site name. */
-export type Facts = Record<string, SiteFacts>
+export type FactsBySite = Record<string, SiteFacts>
 
 export function createPlanActivities({ config }: Pick<Services, 'config'>) {
   return {
     /** Returns the plan that operators approve. Its `hash` identifies it in approvals. Changes nothing. */
-    async planSwitch({ group, mode, facts }: { group: string; mode: PairMode; facts: Facts }): Promise<PairPlan> {
+    async planSwitch({ group, mode, facts }: { group: string; mode: FailoverMode; facts: FactsBySite }): Promise<FailoverPlan> {
       return withProgress(async ({ signal }) => {
-        const found = groupOf(config, group)
-        const judged: Judged = judge({ group, mode, home: found.primary, facts: await withListening(found, facts, signal) })
+        const found = getFailoverGroup(config, group)
+        const judged: FailoverDecision = decideFailover({
+          group,
+          mode,
+          home: found.primary,
+          facts: await probeUnreachableSites(found, facts, signal),
+        })
         const { from, to } = judged
-        const old = await siteOf(found, from, signal)
-        const lag = await lagOf(facts[from]?.role === 'primary' ? old : undefined, await siteOf(found, to, signal))
-        const shown = showLag(lag, facts, judged, archiveOf(config, found, old) !== undefined)
+        const old = await resolveSite(found, from, signal)
+        const lag = await measureLag(facts[from]?.role === 'primary' ? old : undefined, await resolveSite(found, to, signal))
+        const shown = summarizeLag(lag, facts, judged, createWalCommands(config, found, old) !== undefined)
         const findings = [...judged.findings]
-        if (mode === 'planned' || mode === 'unplanned') findings.push(...leftSlots({ from, to, facts, own: found.database.slot }))
+        if (mode === 'planned' || mode === 'unplanned') findings.push(...checkMissingSlots({ from, to, facts, own: found.database.slot }))
         // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
-        if (mode === 'planned') findings.push(...(await sayServers([old, await siteOf(found, to, signal)], facts)))
+        if (mode === 'planned') findings.push(...(await checkRunningServers([old, await resolveSite(found, to, signal)], facts)))
         if ((mode === 'planned' || mode === 'rebuild') && !lag.streaming)
           findings.push({ name: 'standby streams', ok: false, blocks: true, detail: `${to} does not stream from ${from}` })
         if ((mode === 'planned' || mode === 'unplanned') && lag.held)
@@ -42,9 +47,9 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
           findings.push({ name: 'standby replays', ok: false, blocks: mode === 'planned', detail: `${to}: ${lag.held}` })
         // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
         const moved = mode === 'rebuild' ? [] : found.traffic
-        const traffic = await Promise.all(moved.map((one) => lookAtTraffic(one, signal)))
+        const traffic = await Promise.all(moved.map((one) => inspectTraffic(one, signal)))
         findings.push(...traffic.flatMap((one) => one.findings))
-        const plan: Omit<PairPlan, 'hash'> = {
+        const plan: Omit<FailoverPlan, 'hash'> = {
           group,
           from,
           to,
@@ -56,7 +61,9 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
           fromRunning: facts[from]?.running ?? false,
           lag: shown,
           traffic: traffic.map((one) => one.state),
-          ...(/[smhd]$/.test(found.maxLag) ? { maxLagSeconds: seconds(found.maxLag) } : { maxLagBytes: bytesOf(found.maxLag) }),
+          ...(/[smhd]$/.test(found.maxLag)
+            ? { maxLagSeconds: parseDurationSeconds(found.maxLag) }
+            : { maxLagBytes: parseSizeBytes(found.maxLag) }),
           findings,
           text: [
             `fence ${from}`,
@@ -66,8 +73,8 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
             shown.text,
             ...findings.filter((f) => !f.ok).map((f) => `${f.name}: ${f.detail}`),
           ],
-          ...(found.objectives && { rtoObjectiveSeconds: seconds(found.objectives.rto) }),
-          approvals: { count: found.approvals.count, withinMs: seconds(found.approvals.within) * 1000 },
+          ...(found.objectives && { rtoObjectiveSeconds: parseDurationSeconds(found.objectives.rto) }),
+          approvals: { count: found.approvals.count, withinMs: parseDurationSeconds(found.approvals.within) * 1000 },
         }
         return {
           ...plan,
@@ -80,34 +87,34 @@ export function createPlanActivities({ config }: Pick<Services, 'config'>) {
   }
 }
 
-async function sayServers(sites: Site[], facts: Facts): Promise<PairPlan['findings']> {
+async function checkRunningServers(sites: Site[], facts: FactsBySite): Promise<FailoverPlan['findings']> {
   const running = sites.filter(({ name }) => ['primary', 'standby'].includes(facts[name]?.role ?? 'down'))
-  const found = (await Promise.all(running.map(serverFindings))).flat()
+  const found = (await Promise.all(running.map(checkServerHealth))).flat()
   return found.map(({ name, ok, detail, next }) => ({ name, ok, blocks: false, detail: next ? `${detail}; ${next}` : detail }))
 }
 
 /**
  * Probes the database port of each site whose worker is unreachable. A stopped worker does not justify a failover if the server still runs.
  */
-async function withListening(group: FailoverGroupConfig, facts: Facts, signal: AbortSignal): Promise<Facts> {
-  const looked = Object.entries(facts).map(async ([name, side]) => {
+async function probeUnreachableSites(group: FailoverGroupConfig, facts: FactsBySite, signal: AbortSignal): Promise<FactsBySite> {
+  const probes = Object.entries(facts).map(async ([name, side]) => {
     if (side.reachable) return [name, side] as const
-    const site = await siteOf(group, name, signal)
+    const site = await resolveSite(group, name, signal)
     return [name, (await isListening(site)) ? { ...side, listensAt: `${site.address}:${site.port}` } : side] as const
   })
-  return Object.fromEntries(await Promise.all(looked))
+  return Object.fromEntries(await Promise.all(probes))
 }
 
 /**
  * Summarizes the lag for the plan. A stopped primary counts as known lag if its WAL is readable, an archive exists and the standby is on
  * the same timeline. That WAL is drained before the promotion, and the run waits for an operator if the standby cannot replay it.
  */
-function showLag(lag: Lag, facts: Facts, { from, to }: Judged, archived: boolean): PairPlan['lag'] {
+function summarizeLag(lag: ReplicationLag, facts: FactsBySite, { from, to }: FailoverDecision, archived: boolean): FailoverPlan['lag'] {
   const { receivedLsn, replayedLsn, primaryLsn } = lag
   const at = { ...(receivedLsn && { receivedLsn }), ...(replayedLsn && { replayedLsn }), ...(primaryLsn && { primaryLsn }) }
   const { bytes = 0, seconds: age } = lag
   if (lag.known) {
-    const time = bytes > 0 && age !== undefined ? `, its last transaction is ${span(age)} old` : ''
+    const time = bytes > 0 && age !== undefined ? `, its last transaction is ${formatDuration(age)} old` : ''
     return { ...at, known: true, bytes, ...(age !== undefined && { seconds: age }), text: `${bytes} bytes of WAL behind${time}` }
   }
   const [old, standby] = [facts[from], facts[to]]
@@ -121,13 +128,13 @@ function showLag(lag: Lag, facts: Facts, { from, to }: Judged, archived: boolean
  * Reads a DNS record and runs its checks. Failures do not block the plan, because an unreachable name server must not delay fencing. The
  * record is read again when it is updated.
  */
-async function lookAtTraffic(
+async function inspectTraffic(
   config: TrafficConfig,
   signal: AbortSignal,
-): Promise<{ state: RecordState | null; findings: PairPlan['findings'] }> {
+): Promise<{ state: DnsRecordState | null; findings: FailoverPlan['findings'] }> {
   const finding = (name: string, detail: string) => ({ name: `traffic: ${name}`, ok: false, blocks: false, detail })
   try {
-    const traffic = await createTraffic(config)
+    const traffic = await createDnsProvider(config)
     const broken = (await traffic.precheck({ signal })).filter(({ ok }) => !ok)
     return { state: await traffic.current({ signal }), findings: broken.map(({ name, detail }) => finding(name, detail)) }
   } catch (error) {

@@ -4,44 +4,49 @@ import { hostname } from 'node:os'
 import { basename, join } from 'node:path'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import type { Assertion, Manifest, Proof, ProofDepth } from '../src/core/records.ts'
-import { createSource, type SourceOptions } from '../src/pipeline/read.ts'
+import type { VerificationCheck, Manifest, VerificationRecord, VerificationDepth } from '../src/core/records.ts'
+import { createArtifactSource, type ArtifactSourceOptions } from '../src/pipeline/read.ts'
 import type { Store } from '../src/storage/store.ts'
-import { withProgress, type RunningContext } from './context.ts'
-import { createFindPoint } from './find-point.ts'
-import { lookAt, refuseEmpty } from './look.ts'
-import { recordOnce } from './record-proof.ts'
-import { openSource, type Services, sourceOf } from './services.ts'
-import { createThaw } from './thaw.ts'
+import { withProgress, type AttemptContext } from './context.ts'
+import { createPointSelectionActivities } from './find-point.ts'
+import { runIntegrityChecks, failIfNoChecks } from './look.ts'
+import { recordVerification } from './record-proof.ts'
+import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
+import { createRetrievalActivities } from './thaw.ts'
 
-interface ProofInput {
+interface VerifyPointInput {
   source: string
   id: string
   repository?: string
-  depth: ProofDepth
+  depth: VerificationDepth
   keep: boolean
   workflowId: string
   runId: string
 }
 
 /** Creates the activities that select, retrieve and verify recovery points. */
-export function createProofActivities(services: Services) {
+export function createVerifyActivities(services: Services) {
   const { config } = services
   return {
-    ...createFindPoint(services),
-    ...createThaw(services),
+    ...createPointSelectionActivities(services),
+    ...createRetrievalActivities(services),
 
     /** Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. */
-    async proveRestore(input: ProofInput): Promise<VerificationResult> {
+    async proveRestore(input: VerifyPointInput): Promise<VerificationResult> {
       return withProgress(async (context) => {
-        const { store, catalog } = await openSource(services, input.source, input.repository)
+        const { store, catalog } = await openSourceRepository(services, input.source, input.repository)
         const started = Date.now()
         const { manifest, digest } = await catalog.readManifest(input.source, input.id)
-        const { assertions: found, ...kept } = await assertionsOf(input, manifest, { store, headersOf: catalog.headers() }, context)
-        const assertions = refuseEmpty(found)
+        const { assertions: found, ...kept } = await runVerificationChecks(
+          input,
+          manifest,
+          { store, headersOf: catalog.headers() },
+          context,
+        )
+        const assertions = failIfNoChecks(found)
         const failures = assertions.filter((one) => !one.ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
         const seconds = (Date.now() - started) / 1000
-        const proof: Proof = {
+        const proof: VerificationRecord = {
           format: 'holdfast/v1',
           type: 'proof',
           source: input.source,
@@ -58,7 +63,7 @@ export function createProofActivities(services: Services) {
           runId: input.runId,
         }
         await context.requireCurrent()
-        const writeError = await recordOnce(catalog, proof)
+        const writeError = await recordVerification(catalog, proof)
         return {
           ok: proof.ok,
           source: input.source,
@@ -75,18 +80,20 @@ export function createProofActivities(services: Services) {
     },
   }
 
-  async function assertionsOf(
-    input: ProofInput,
+  async function runVerificationChecks(
+    input: VerifyPointInput,
     manifest: Manifest,
-    { store, headersOf }: Pick<SourceOptions, 'store' | 'headersOf'> & { store: Store },
-    context: RunningContext,
-  ): Promise<Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { assertions: Assertion[] }> {
+    { store, headersOf }: Pick<ArtifactSourceOptions, 'store' | 'headersOf'> & { store: Store },
+    context: AttemptContext,
+  ): Promise<Pick<VerificationResult, 'kept' | 'instance' | 'notes'> & { assertions: VerificationCheck[] }> {
     const { identityFile } = config.encryption
-    const driverHere = () => services.repositoryDriver(input.source, context.host)
+    const openDriver = () => services.repositoryDriver(input.source, context.host)
     if (input.depth === 'list' || input.depth === 'read')
-      return { assertions: await lookAt({ store, identityFile, headersOf, driver: driverHere }, context, manifest, input.depth) }
-    const source = sourceOf(config, input.source)
-    const driver = await driverHere()
+      return {
+        assertions: await runIntegrityChecks({ store, identityFile, headersOf, driver: openDriver }, context, manifest, input.depth),
+      }
+    const source = getSourceConfig(config, input.source)
+    const driver = await openDriver()
     const root = services.scratchRoot(source)
     // Uses only the end of the run id, because a Unix socket path is limited to 107 bytes.
     const dirOf = (attempt: number) => join(root, `proof-${input.runId.slice(-12)}-${attempt}`)
@@ -96,11 +103,11 @@ export function createProofActivities(services: Services) {
     await mkdir(dir, { recursive: true, mode: 0o755 })
     let keep = false
     try {
-      const artifacts = createSource({ store, identityFile, headersOf, signal: context.signal })
-      const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(orRefused)
+      const artifacts = createArtifactSource({ store, identityFile, headersOf, signal: context.signal })
+      const restored = await driver.restore(context, manifest, artifacts, { dir }).catch(toFailedRestoreCheck)
       if ('refused' in restored) return { assertions: [restored.refused] }
       const { target, warnings: notes } = restored
-      const named = source.verify.checks.map(nameOf)
+      const named = source.verify.checks.map(withDefaultName)
       const assertions = await driver.verify(context, manifest, target, { depth: input.depth, assertions: named })
       keep = input.keep
       return { assertions, ...(notes && { notes }), ...(keep && { kept: target.connection, instance: basename(dir) }) }
@@ -117,17 +124,17 @@ export function createProofActivities(services: Services) {
  * Returns a fault of the recovery point as a failed check, and rethrows a fault of the worker. `details.isDataAtFault` distinguishes them
  * if the error code does not. Errors about damaged or missing objects are rethrown, so that the workflow falls back to a replica.
  */
-function orRefused(error: unknown): { refused: Assertion } {
+function toFailedRestoreCheck(error: unknown): { refused: VerificationCheck } {
   if (!(error instanceof HoldfastError) || error.retryable) throw error
   if (!(error.details['isDataAtFault'] ?? error.code === 'PROCESS_FAILED')) throw error
   return { refused: { name: 'restore', ok: false, expected: 'everything comes back', actual: error.message } }
 }
 
 /** Derives a name from the values of an unnamed check. */
-function nameOf<T extends { name?: string | undefined }>(assertion: T): T & { name: string } {
-  const { name, ...question } = assertion
-  const words = Object.values(question).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
+function withDefaultName<T extends { name?: string | undefined }>(assertion: T): T & { name: string } {
+  const { name, ...definition } = assertion
+  const words = Object.values(definition).map((word) => (typeof word === 'string' ? word : JSON.stringify(word)))
   return { ...assertion, name: name ?? words.join(' ') }
 }
 /** The activities that select, retrieve and verify recovery points. */
-export type ProofActivities = ReturnType<typeof createProofActivities>
+export type VerifyActivities = ReturnType<typeof createVerifyActivities>

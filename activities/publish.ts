@@ -1,25 +1,25 @@
 /** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
-import { parseKey } from '../src/catalog/keys.ts'
-import { readStaged, type Staged } from '../src/catalog/staged.ts'
-import { recipientsOf } from '../src/config/recipients.ts'
+import { parsePointKey } from '../src/catalog/keys.ts'
+import { readStagedBackup, type StagedBackup } from '../src/catalog/staged.ts'
+import { listRecipients } from '../src/config/recipients.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import type { Artifact, Manifest, PointSummary, Shrink } from '../src/core/records.ts'
 import { checkShrink, findUnacceptedShrink, parseShrinkThreshold } from '../src/core/shrink.ts'
 import { VERSION } from '../src/core/version.ts'
-import { openSource, type Services, sourceOf } from './services.ts'
-import { isGivenUp, requireCurrent } from './straggler.ts'
+import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
+import { isActivityAbandoned, requireCurrentAttempt } from './straggler.ts'
 
-interface Place {
+interface StagedPointRef {
   source: string
   id: string
 }
 /** Identifies the staging record of one attempt. The digest detects tampering, because others can write to the repository. */
-interface Staging {
+interface StagingRecordRef {
   attempt: number
   digest: string
 }
-interface PublishInput extends Place, Staging {
+interface PublishInput extends StagedPointRef, StagingRecordRef {
   kind: PointKind
   tags: string[]
   description?: string
@@ -30,20 +30,20 @@ interface PublishInput extends Place, Staging {
 }
 
 /** Age after which unpublished objects count as orphans. A source has only one backup at a time. */
-const FORGOTTEN_MS = 24 * 3600 * 1000
+const ORPHAN_AGE_MS = 24 * 3600 * 1000
 
 export function createPublishActivities(services: Services) {
   const { config } = services
-  const open = (source: string) => openSource(services, source)
+  const open = (source: string) => openSourceRepository(services, source)
   return {
     /**
      * Compares the size and whole-object checksum of each artifact with the values that the store reports.
      *
      * @throws INTEGRITY if an object is missing or differs.
      */
-    async checksum({ source, id, attempt, digest }: Place & Staging) {
+    async checksum({ source, id, attempt, digest }: StagedPointRef & StagingRecordRef) {
       const { store } = await open(source)
-      const { artifacts } = await readStaged(store, { source, id, attempt, digest })
+      const { artifacts } = await readStagedBackup(store, { source, id, attempt, digest })
       for (const artifact of artifacts) {
         const found = await store.head(artifact.key)
         if (!found)
@@ -70,7 +70,7 @@ export function createPublishActivities(services: Services) {
     async publish(input: PublishInput): Promise<{ id: string; shrink?: Shrink }> {
       const { source, id, attempt, digest, kind } = input
       const { store, catalog } = await open(source)
-      const staged = await readStaged(store, { source, id, attempt, digest }).catch(async (error) => {
+      const staged = await readStagedBackup(store, { source, id, attempt, digest }).catch(async (error) => {
         // An earlier attempt may have published the manifest and removed the staging record before it was killed.
         if (await catalog.hasManifest(source, id)) return undefined
         throw error
@@ -80,14 +80,14 @@ export function createPublishActivities(services: Services) {
         const shrink = findUnacceptedShrink(await catalog.listPoints(source))
         return { id, ...(shrink && { shrink }) }
       }
-      const { driver, shrinkThreshold } = sourceOf(config, source)
+      const { driver, shrinkThreshold } = getSourceConfig(config, source)
       const storedBytes = staged.storedBytes ?? staged.artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
       const points = await catalog.listPoints(source)
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.adopted ? undefined : parseShrinkThreshold(shrinkThreshold)
       const guard = checkShrink({ id, kind, driver, createdAt: staged.startedAt, sizeBytes: staged.sizeBytes, counts }, points, threshold)
-      const parents = [...parentsOf(source, staged.reference?.needs ?? [], points), ...ownersOf(id, staged.artifacts)]
+      const parents = [...resolveParentIds(source, staged.reference?.needs ?? [], points), ...listObjectOwners(id, staged.artifacts)]
       const manifest: Manifest = {
         format: 'holdfast/v1',
         type: 'manifest',
@@ -112,7 +112,7 @@ export function createPublishActivities(services: Services) {
         ...(staged.content && { content: staged.content }),
         ...(staged.inventory && { inventory: staged.inventory }),
         versions: staged.versions,
-        encryption: { recipients: recipientsOf(config.encryption) },
+        encryption: { recipients: listRecipients(config.encryption) },
         parents,
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings],
         ...(!staged.adopted && { omissions: staged.omissions ?? [] }),
@@ -120,14 +120,14 @@ export function createPublishActivities(services: Services) {
         workflowId: input.workflowId,
         runId: input.runId,
       }
-      await catalog.publishManifest(manifest, { stillWanted: () => requireCurrent(), givenUp: () => isGivenUp() })
+      await catalog.publishManifest(manifest, { stillWanted: () => requireCurrentAttempt(), givenUp: () => isActivityAbandoned() })
       await catalog.settle(source, id)
-      await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - FORGOTTEN_MS), inUse: [id] })
+      await catalog.sweepOrphans(source, { olderThan: new Date(Date.now() - ORPHAN_AGE_MS), inUse: [id] })
       return { id, ...(guard.shrink && { shrink: guard.shrink }) }
     },
 
     /** Deletes the objects and incomplete uploads of an unpublished recovery point. Does nothing if it is published. */
-    async discard({ source, id }: Place): Promise<void> {
+    async discard({ source, id }: StagedPointRef): Promise<void> {
       const { catalog } = await open(source)
       await catalog.discard(source, id)
     },
@@ -135,7 +135,7 @@ export function createPublishActivities(services: Services) {
 }
 
 /** Returns the driver's counts, and the total number of rows if it recorded the contents of tables. */
-function countItems({ counts, content }: Staged): Record<string, number> {
+function countItems({ counts, content }: StagedBackup): Record<string, number> {
   const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
   return Object.fromEntries(
     Object.entries({ rows, ...counts }).flatMap(([unit, n]) => (n !== undefined && Number.isFinite(n) ? [[unit, n]] : [])),
@@ -143,8 +143,8 @@ function countItems({ counts, content }: Staged): Record<string, number> {
 }
 
 /** Returns the ids of the other recovery points whose objects this backup reuses. */
-function ownersOf(id: string, artifacts: readonly Artifact[]): string[] {
-  const owners = new Set(artifacts.flatMap(({ key }) => parseKey(key)?.id ?? []))
+function listObjectOwners(id: string, artifacts: readonly Artifact[]): string[] {
+  const owners = new Set(artifacts.flatMap(({ key }) => parsePointKey(key)?.id ?? []))
   owners.delete(id)
   return [...owners].sort()
 }
@@ -154,7 +154,7 @@ function ownersOf(id: string, artifacts: readonly Artifact[]): string[] {
  *
  * @throws INTEGRITY if a label has no recovery point, because retention could not protect that backup.
  */
-function parentsOf(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
+function resolveParentIds(source: string, needs: readonly string[], points: readonly PointSummary[]): string[] {
   return needs.map((label) => {
     const point = points.find((one) => one.label === label)
     if (point) return point.id

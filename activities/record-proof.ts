@@ -3,9 +3,9 @@ import { hostname } from 'node:os'
 import type { Catalog } from '../src/catalog/catalog.ts'
 import { writeIfPossible } from '../src/catalog/records.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
-import type { Manifest, Proof } from '../src/core/records.ts'
-import type { RunningContext } from './context.ts'
-import { openSource, type Services } from './services.ts'
+import type { Manifest, VerificationRecord } from '../src/core/records.ts'
+import type { AttemptContext } from './context.ts'
+import { openSourceRepository, type Services } from './services.ts'
 
 interface FailedRestore {
   manifest: Manifest
@@ -22,7 +22,12 @@ interface FailedRestore {
  *
  * @returns The error to throw. If the mark could not be written, the message includes that.
  */
-export async function blamePoint(services: Services, context: RunningContext, error: unknown, restore: FailedRestore): Promise<unknown> {
+export async function markPointIfDamaged(
+  services: Services,
+  context: AttemptContext,
+  error: unknown,
+  restore: FailedRestore,
+): Promise<unknown> {
   if (!(error instanceof HoldfastError)) return error
   const { manifest, kind } = restore
   const isDamaged = isDamageOf(manifest, error)
@@ -48,15 +53,15 @@ export async function blamePoint(services: Services, context: RunningContext, er
 /** Writes a record that counts as a failed verification until a verification of at least this `depth` passes. */
 async function recordFailure(
   services: Services,
-  { workflowId, runId }: RunningContext,
+  { workflowId, runId }: AttemptContext,
   { manifest: { source, id }, repository }: FailedRestore,
   depth: 'read' | 'restore',
   problem: string,
 ): Promise<void> {
-  const { catalog } = await openSource(services, source, repository)
+  const { catalog } = await openSourceRepository(services, source, repository)
   const { digest } = await catalog.readManifest(source, id)
   const at = new Date().toISOString()
-  const writeError = await recordOnce(catalog, {
+  const writeError = await recordVerification(catalog, {
     format: 'holdfast/v1',
     type: 'proof',
     source,
@@ -88,8 +93,9 @@ const isDamageOf = ({ artifacts, reference }: Manifest, { object, details }: Hol
  * @returns The error if the record could not be written, otherwise undefined.
  * @throws SIGNATURE_INVALID or INTEGRITY if an existing record of the recovery point was altered.
  */
-export async function recordOnce(catalog: Catalog, proof: Proof): Promise<HoldfastError | undefined> {
-  const before = await catalog.proofsOf(proof.source, proof.id)
-  if (before.some((one) => one.runId === proof.runId && one.depth === proof.depth && one.ok === proof.ok)) return undefined
-  return (await writeIfPossible(() => catalog.appendProof(proof))).error
+export async function recordVerification(catalog: Catalog, verification: VerificationRecord): Promise<HoldfastError | undefined> {
+  const before = await catalog.proofsOf(verification.source, verification.id)
+  if (before.some((one) => one.runId === verification.runId && one.depth === verification.depth && one.ok === verification.ok))
+    return undefined
+  return (await writeIfPossible(() => catalog.appendProof(verification))).error
 }

@@ -2,22 +2,22 @@
 import type { PitrTarget } from '../src/contract/inputs.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { createSource } from '../src/pipeline/read.ts'
+import { createArtifactSource } from '../src/pipeline/read.ts'
 import { withProgress } from './context.ts'
-import { offerTables } from './copy-back.ts'
-import { type Base, type BaseWish, findBase } from './find-base.ts'
-import type { InPlace } from './in-places.ts'
-import { destroyInstances, instanceDir, instanceFolders, withOwnInstance } from './instances.ts'
-import { hostsOfSource } from './placement.ts'
-import { blamePoint } from './record-proof.ts'
-import { openSource, type Services } from './services.ts'
+import { prepareCopyBack } from './copy-back.ts'
+import { type SelectedBaseBackup, type BaseBackupQuery, findBaseBackup } from './find-base.ts'
+import type { PointOrigin } from './in-places.ts'
+import { destroyInstances, instanceDir, listInstanceDirs, withAttemptInstance } from './instances.ts'
+import { listSourceHosts } from './placement.ts'
+import { markPointIfDamaged } from './record-proof.ts'
+import { openSourceRepository, type Services } from './services.ts'
 
-interface RecoverInput {
+interface RecoverToPointInput {
   source: string
   target: PitrTarget
   into: string
   tables: string[]
-  base: Base
+  base: SelectedBaseBackup
   /** The replica repository of the base backup, if it is not read from the source's own repository. */
   repository?: string
   instance: string
@@ -26,29 +26,29 @@ interface RecoverInput {
 }
 
 /** Creates the activities for point-in-time recovery and for managing restored instances. */
-export function createRecoverActivities(services: Services) {
+export function createPitrActivities(services: Services) {
   const { config } = services
   return {
     /** Selects the base backup and its repository. Prefers the source's own repository. */
-    async planRecovery(wish: BaseWish): Promise<Base & InPlace> {
-      return withProgress(({ host }) => findBase(services, wish, host))
+    async planRecovery(query: BaseBackupQuery): Promise<SelectedBaseBackup & PointOrigin> {
+      return withProgress(({ host }) => findBaseBackup(services, query, host))
     },
 
-    async recoverToPoint(input: RecoverInput): Promise<RecoveryReport> {
+    async recoverToPoint(input: RecoverToPointInput): Promise<RecoveryReport> {
       return withProgress(async (context) => {
         const started = Date.now()
         const { source, target, base } = input
-        const { store, catalog } = await openSource(services, source, input.repository)
+        const { store, catalog } = await openSourceRepository(services, source, input.repository)
         const { manifest } = await catalog.readManifest(source, base.id)
         const driver = await services.repositoryDriver(source, context.host)
         const dir = instanceDir(services, source, input.instance)
-        const artifacts = createSource({
+        const artifacts = createArtifactSource({
           store,
           identityFile: config.encryption.identityFile,
           headersOf: catalog.headers(),
           signal: context.signal,
         })
-        return withOwnInstance(context, driver, { dir, instance: input.instance }, async (own) => {
+        return withAttemptInstance(context, driver, { dir, instance: input.instance }, async (own) => {
           const restored = await driver
             .restore(context, manifest, artifacts, {
               dir: own.dir,
@@ -56,7 +56,7 @@ export function createRecoverActivities(services: Services) {
               promote: input.into === 'beside',
             })
             .catch(async (error: unknown) => {
-              throw await blamePoint(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
+              throw await markPointIfDamaged(services, context, error, { manifest, repository: input.repository, kind: 'point-in-time' })
             })
           if (!restored.stoppedAt)
             throw new HoldfastError(
@@ -65,7 +65,7 @@ export function createRecoverActivities(services: Services) {
               { object: source },
             )
           const { connection, database } = restored.target
-          const back = await offerTables(services, {
+          const preview = await prepareCopyBack(services, {
             source,
             instance: own.instance,
             connection,
@@ -82,9 +82,9 @@ export function createRecoverActivities(services: Services) {
             connection,
             database,
             walSwitched: base.walSwitched,
-            tables: back.tables,
+            tables: preview.tables,
             ...(restored.notes && { notes: restored.notes }),
-            warnings: [...base.warnings, ...(restored.warnings ?? []), ...back.warnings],
+            warnings: [...base.warnings, ...(restored.warnings ?? []), ...preview.warnings],
             seconds: (Date.now() - started) / 1000,
           }
         })
@@ -96,12 +96,12 @@ export function createRecoverActivities(services: Services) {
      * primary.
      */
     async hostsOf({ source }: { source: string }): Promise<{ hosts: string[] }> {
-      return { hosts: hostsOfSource(config, source) }
+      return { hosts: listSourceHosts(config, source) }
     },
 
     /** Checks whether this host has the instance, from any attempt. */
     async findInstance({ source, instance }: { source: string; instance: string }): Promise<{ found: boolean }> {
-      return { found: (await instanceFolders(instanceDir(services, source, instance))).length > 0 }
+      return { found: (await listInstanceDirs(instanceDir(services, source, instance))).length > 0 }
     },
 
     async discardInstance({ source, instance }: { source: string; instance: string }): Promise<void> {
@@ -112,4 +112,4 @@ export function createRecoverActivities(services: Services) {
   }
 }
 /** The activities for point-in-time recovery and for managing restored instances. */
-export type RecoverActivities = ReturnType<typeof createRecoverActivities>
+export type PitrActivities = ReturnType<typeof createPitrActivities>

@@ -1,40 +1,40 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
 import { hasManualHold } from '../src/catalog/summary.ts'
-import { copiedLogs, keptLogs } from '../src/config/logs.ts'
-import { retentionRules } from '../src/config/retention-rules.ts'
+import { listReplicatedArchives, listArchiveRetention } from '../src/config/logs.ts'
+import { resolveRetentionRules } from '../src/config/retention-rules.ts'
 import type { Config, SourceConfig } from '../src/config/schema.ts'
 import type { RetentionReport } from '../src/contract/results.ts'
-import { standingFailures } from '../src/core/proofs.ts'
+import { findUnclearedFailures } from '../src/core/proofs.ts'
 import type { Hold, PointSummary } from '../src/core/records.ts'
 import { planRetention } from '../src/core/retention.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { acceptShrinkCommand, findShrinkHold, findUnacceptedShrink, parseShrinkThreshold } from '../src/core/shrink.ts'
 import { planTransitions } from '../src/core/transitions.ts'
 import { acceptShrink } from './accept-shrink.ts'
-import { createArchiveExpiry, knownOf, windowOf } from './archive-expiry.ts'
+import { createArchivePruneActivities, readPointInventory, getPitrWindow } from './archive-expiry.ts'
 import { withProgress } from './context.ts'
-import { createHostSnapshots } from './host-snapshots.ts'
-import { createLogExpiry } from './log-expiry.ts'
-import { createMoves, transitionsOf } from './moves.ts'
-import { type RepositoryDriver, repositoryOf, type Services, sourceOf } from './services.ts'
+import { createSnapshotPruneActivities } from './host-snapshots.ts'
+import { createWalPruneActivities } from './log-expiry.ts'
+import { createStorageClassActivities, getTransitions } from './moves.ts'
+import { type RepositoryDriver, resolveRepositoryName, type Services, getSourceConfig } from './services.ts'
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
 /** Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. */
 export function createRetentionActivities(services: Services) {
   const { config } = services
-  const catalogOf = (source: string, copies?: string) => services.catalog(repositoryOf(config, source, copies))
+  const openCatalog = (source: string, replica?: string) => services.catalog(resolveRepositoryName(config, source, replica))
   return {
-    ...createMoves(services),
-    ...createArchiveExpiry(services),
-    ...createLogExpiry(services),
-    ...createHostSnapshots(services),
+    ...createStorageClassActivities(services),
+    ...createArchivePruneActivities(services),
+    ...createWalPruneActivities(services),
+    ...createSnapshotPruneActivities(services),
 
     async listSources(): Promise<string[]> {
       return Object.keys(config.sources)
     },
 
-    planRetention: ({ source, repository }: { source: string; repository?: string }) => planOf(services, source, repository),
+    planRetention: ({ source, repository }: { source: string; repository?: string }) => buildRetentionPlan(services, source, repository),
 
     /**
      * Checks that a recovery point may be deleted, and returns its engine label if it has one.
@@ -43,7 +43,7 @@ export function createRetentionActivities(services: Services) {
      * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
      */
     async mayDelete({ source, id, repository }: { source: string; id: string; repository?: string }): Promise<{ label?: string }> {
-      const points = await (await catalogOf(source, repository)).listPoints(source)
+      const points = await (await openCatalog(source, repository)).listPoints(source)
       const point = points.find((one) => one.id === id)
       if (!point)
         throw new HoldfastError('NOT_FOUND', `${source} has no recovery point "${id}"`, { object: id, next: `holdfast list ${source}` })
@@ -83,9 +83,9 @@ export function createRetentionActivities(services: Services) {
     async deletePoints(planned: RetentionReport): Promise<RetentionReport> {
       return withProgress(async (context) => {
         const { source, repository } = planned
-        const catalog = await catalogOf(source, repository)
+        const catalog = await openCatalog(source, repository)
         const driver = await services.repositoryDriver(source, context.host)
-        const report = await withoutBases(services, planned, driver)
+        const report = await keepRequiredBaseBackups(services, planned, driver)
         // A backup may have detected a shrink since the plan was made.
         const shrinkHold = findShrinkHold(await catalog.listPoints(source))
         const locked: string[] = []
@@ -121,17 +121,17 @@ export function createRetentionActivities(services: Services) {
      * Places or releases a hold, or accepts a shrink. The workflow supplies `at`, so a retry is idempotent and a late attempt sorts before
      * newer records.
      */
-    async holdPoint({ repository, acceptShrink: isAcceptance, ...said }: HoldRequest): Promise<void> {
-      const { source, id } = said
-      const catalog = await catalogOf(source, repository)
-      if (isAcceptance) return acceptShrink(catalog, said, parseShrinkThreshold(sourceOf(config, source).shrinkThreshold))
+    async holdPoint({ repository, acceptShrink: isAcceptance, ...hold }: HoldRequest): Promise<void> {
+      const { source, id } = hold
+      const catalog = await openCatalog(source, repository)
+      if (isAcceptance) return acceptShrink(catalog, hold, parseShrinkThreshold(getSourceConfig(config, source).shrinkThreshold))
       await catalog.readManifest(source, id)
-      if (!said.held) {
+      if (!hold.held) {
         const holds = await catalog.holdsOf(source, id)
-        const isRetry = holds.some(({ at }) => at === said.at)
+        const isRetry = holds.some(({ at }) => at === hold.at)
         if (!isRetry && !hasManualHold(holds)) refuseIfShrinkHold('release', source, id, await catalog.listPoints(source))
       }
-      await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...said })
+      await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...hold })
     },
   }
 }
@@ -149,10 +149,14 @@ function refuseIfShrinkHold(action: string, source: string, id: string, points: 
  * Keeps the base backups that the point-in-time window needs. Only the driver can identify them, because that depends on timelines and gaps
  * in the WAL archive.
  */
-async function withoutBases(services: Services, report: RetentionReport, { findBases }: RepositoryDriver): Promise<RetentionReport> {
+async function keepRequiredBaseBackups(
+  services: Services,
+  report: RetentionReport,
+  { findBases }: RepositoryDriver,
+): Promise<RetentionReport> {
   const { source, pitrWindow: window } = report
   if (window === undefined || !findBases) return report
-  const { points } = await knownOf(services, source)
+  const { points } = await readPointInventory(services, source)
   const bases = await findBases({ window, points })
   // Engines with their own repository identify backups by label instead of id.
   const isBase = ({ id, label = id }: { id: string; label?: string }) => bases.includes(label)
@@ -160,19 +164,19 @@ async function withoutBases(services: Services, report: RetentionReport, { findB
   return { ...report, keep: [...report.keep, ...stay], delete: report.delete.filter((point) => !isBase(point)) }
 }
 
-async function planOf(services: Services, source: string, repository: string | undefined): Promise<RetentionReport> {
+async function buildRetentionPlan(services: Services, source: string, repository: string | undefined): Promise<RetentionReport> {
   const { config } = services
-  const configured = sourceOf(config, source)
-  const place = repositoryOf(config, source, repository)
+  const configured = getSourceConfig(config, source)
+  const place = resolveRepositoryName(config, source, repository)
   await (await services.catalog(place)).checkRepositoryId()
   const points = await (await services.catalog(place)).listPoints(source)
-  const failed = standingFailures(points).map(({ id }) => id)
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
   const healthy = failed.length === 0
   const now = new Date()
   const keepDeclineReference = place === configured.repository && parseShrinkThreshold(configured.shrinkThreshold) !== undefined
-  const plan = planRetention(points, { ...retentionRules(configured, place), keepDeclineReference }, now, { healthy })
+  const plan = planRetention(points, { ...resolveRetentionRules(configured, place), keepDeclineReference }, now, { healthy })
   const kept = points.filter(({ id }) => plan.keep.some((one) => one.id === id))
-  const { move, stay } = planTransitions(kept, transitionsOf(config, place), now, { healthy })
+  const { move, stay } = planTransitions(kept, getTransitions(config, place), now, { healthy })
   const label = new Map(points.map((point) => [point.id, point.label]))
   return {
     source,
@@ -183,14 +187,17 @@ async function planOf(services: Services, source: string, repository: string | u
     ...(failed.length > 0 && { failed }),
     ...(move.length > 0 && { move }),
     ...(stay.length > 0 && { stay }),
-    ...(place === configured.repository ? besidePoints(config, configured) : besideCopies(config, configured, place)),
+    ...(place === configured.repository ? getOwnRepositorySettings(config, configured) : getReplicaSettings(config, configured, place)),
   }
 }
 
 /** Returns the retention settings for WAL and host snapshots, which apply when the source's own repository is pruned. */
-function besidePoints(config: Config, source: SourceConfig): Pick<RetentionReport, 'pitrWindow' | 'keepLogs' | 'keepSnapshots'> {
-  const window = windowOf(source)
-  const logs = keptLogs(config, source)
+function getOwnRepositorySettings(
+  config: Config,
+  source: SourceConfig,
+): Pick<RetentionReport, 'pitrWindow' | 'keepLogs' | 'keepSnapshots'> {
+  const window = getPitrWindow(source)
+  const logs = listArchiveRetention(config, source)
   const keep = 'keepSnapshots' in source ? source.keepSnapshots : undefined
   return {
     ...(window !== undefined && { pitrWindow: window }),
@@ -200,9 +207,9 @@ function besidePoints(config: Config, source: SourceConfig): Pick<RetentionRepor
 }
 
 /** Returns the retention settings for the WAL that is replicated to this repository. */
-function besideCopies(config: Config, source: SourceConfig, repository: string): Pick<RetentionReport, 'repository' | 'keepLogs'> {
-  const copied = copiedLogs(config, source, repository)
-  const logs = keptLogs(config, source).filter(({ archive }) => copied.includes(archive))
+function getReplicaSettings(config: Config, source: SourceConfig, repository: string): Pick<RetentionReport, 'repository' | 'keepLogs'> {
+  const copied = listReplicatedArchives(config, source, repository)
+  const logs = listArchiveRetention(config, source).filter(({ archive }) => copied.includes(archive))
   return { repository, ...(logs.length > 0 && { keepLogs: logs }) }
 }
 

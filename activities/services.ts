@@ -1,12 +1,12 @@
 /** Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement it. */
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../src/catalog/catalog.ts'
-import { placesToLook } from '../src/config/copies.ts'
+import { selectRepositories } from '../src/config/copies.ts'
 import type { Config, SourceConfig } from '../src/config/schema.ts'
-import { sourceOf } from '../src/config/named.ts'
+import { getSourceConfig } from '../src/config/named.ts'
 import type { SourceDriver } from '../src/drivers/driver.ts'
-import type { Bandwidth } from '../src/pipeline/bandwidth.ts'
-import type { Turns } from '../src/pipeline/turns.ts'
+import type { BandwidthLimiter } from '../src/pipeline/bandwidth.ts'
+import type { Semaphore } from '../src/pipeline/turns.ts'
 import type { Store } from '../src/storage/store.ts'
 
 /** The operations of a driver that work without the live source. */
@@ -14,8 +14,8 @@ export type RepositoryDriver = Omit<SourceDriver, 'preflight' | 'capture' | 'liv
 
 /** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
 export interface RepositoryLimits {
-  bandwidth?: Bandwidth
-  turns?: Turns
+  bandwidth?: BandwidthLimiter
+  turns?: Semaphore
 }
 
 /** The dependencies of activities. */
@@ -37,11 +37,15 @@ export interface Services {
   scratchRoot(source: SourceConfig): string
 }
 
-export { sourceOf }
+export { getSourceConfig }
 
 /** Opens the store and catalog of a source's own repository, or of the named replica repository. */
-export async function openSource(services: Services, source: string, copy?: string): Promise<{ store: Store; catalog: Catalog }> {
-  const repository = repositoryOf(services.config, source, copy)
+export async function openSourceRepository(
+  services: Services,
+  source: string,
+  replica?: string,
+): Promise<{ store: Store; catalog: Catalog }> {
+  const repository = resolveRepositoryName(services.config, source, replica)
   return { store: await services.store(repository), catalog: await services.catalog(repository) }
 }
 
@@ -50,4 +54,5 @@ export async function openSource(services: Services, source: string, copy?: stri
  *
  * @throws NOT_FOUND if the source is not replicated to that repository.
  */
-export const repositoryOf = (config: Config, name: string, copy?: string): string => placesToLook(sourceOf(config, name), name, copy)[0]
+export const resolveRepositoryName = (config: Config, name: string, replica?: string): string =>
+  selectRepositories(getSourceConfig(config, name), name, replica)[0]

@@ -1,19 +1,19 @@
 /** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
-import { setId } from '../src/catalog/sets.ts'
-import { repositoriesOf } from '../src/config/copies.ts'
-import { named } from '../src/config/named.ts'
+import { formatSetId } from '../src/catalog/sets.ts'
+import { listSourceRepositories } from '../src/config/copies.ts'
+import { getConfigEntry } from '../src/config/named.ts'
 import { type Config, isCluster } from '../src/config/schema.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
-import type { Assertion, Manifest } from '../src/core/records.ts'
-import { BESIDE, inOrder, judgeCheck, type SetMember, type SetRecord } from '../src/core/sets.ts'
+import type { VerificationCheck, Manifest } from '../src/core/records.ts'
+import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../src/core/sets.ts'
 import { withProgress } from './context.ts'
-import { inTime } from './in-time.ts'
-import { currentHost, hostToRestore } from './placement.ts'
-import { type Services, sourceOf } from './services.ts'
+import { withRepositoryTimeout } from './in-time.ts'
+import { resolveLiveHost, resolveRestoreHost } from './placement.ts'
+import { type Services, getSourceConfig } from './services.ts'
 
 /** A source in a recovery set. `after` names the members that must be restored before it. */
-export interface PlannedMember {
+export interface PlannedSetMember {
   name: string
   required: boolean
   after: string[]
@@ -24,15 +24,15 @@ export interface PlannedMember {
 
 export interface SetPlan {
   /** In restore order. */
-  members: PlannedMember[]
+  members: PlannedSetMember[]
   parallel: number
 }
 
 /** The result of one member's backup: its position at the barrier, and a recovery point id or a problem. */
-export type Taken = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
+export type SetMemberBackup = Pick<SetMember, 'source' | 'barrier' | 'id' | 'problem'>
 
 /** `unread` has a warning for each unreadable repository, which may contain a newer set. */
-export type FoundSet = SetRecord & { unread?: string[] }
+export type SetLookupResult = SetRecord & { unread?: string[] }
 
 /** Creates the activities that back up and recover sets. */
 export function createSetActivities(services: Services) {
@@ -42,14 +42,14 @@ export function createSetActivities(services: Services) {
      * Lists the members and their hosts. With `restored`, plans a restore in place, which also works while a failover group has no primary.
      */
     async planSet({ set, restored }: { set: string; restored?: boolean }): Promise<SetPlan> {
-      const members = membersOf(config, set)
+      const members = listSetMembers(config, set)
       const placed = members.map(async ({ name, required, after }) => {
-        const host = await (restored ? hostToRestore : currentHost)(config, name)
+        const host = await (restored ? resolveRestoreHost : resolveLiveHost)(config, name)
         // Replays all archived WAL, because after a total loss the archive is the only source of writes newer than the set.
-        const archived = isCluster(sourceOf(config, name))
+        const archived = isCluster(getSourceConfig(config, name))
         return { name, required, after, ...(host !== undefined && { host }), ...(archived && { to: 'latest' }) }
       })
-      return { members: await Promise.all(placed), parallel: setOf(config, set).parallel }
+      return { members: await Promise.all(placed), parallel: getSetConfig(config, set).parallel }
     },
 
     /** Returns the current position of a source. Every later backup contains all data up to this position. */
@@ -64,32 +64,32 @@ export function createSetActivities(services: Services) {
     async recordSet(input: {
       set: string
       at: string
-      taken: Taken[]
+      taken: SetMemberBackup[]
       workflowId: string
       runId: string
-    }): Promise<{ id: string; complete: boolean; checks: Assertion[] }> {
+    }): Promise<{ id: string; complete: boolean; checks: VerificationCheck[] }> {
       const { set, at, taken, workflowId, runId } = input
       const points = new Map<string, Manifest>()
       for (const { source, id } of taken) {
         if (id === undefined) continue
-        const catalog = await services.catalog(sourceOf(config, source).repository)
+        const catalog = await services.catalog(getSourceConfig(config, source).repository)
         points.set(source, (await catalog.readManifest(source, id)).manifest)
       }
-      const members = membersOf(config, set).map(({ name, required, after }): SetMember => {
+      const members = listSetMembers(config, set).map(({ name, required, after }): SetMember => {
         const found = taken.find(({ source }) => source === name)
-        const { repository } = sourceOf(config, name)
+        const { repository } = getSourceConfig(config, name)
         return { barrier: {}, ...found, source: name, repository, required, after }
       })
       const record: SetRecord = {
         format: 'holdfast/v1',
         type: 'set',
         set,
-        id: setId(set, new Date(at)),
+        id: formatSetId(set, new Date(at)),
         createdAt: at,
         completedAt: new Date().toISOString(),
         complete: members.every(({ required, id }) => !required || id !== undefined),
         members,
-        checks: setOf(config, set).checks.map((check) => judgeCheck(check, points)),
+        checks: getSetConfig(config, set).checks.map((check) => evaluateSetCheck(check, points)),
         workflowId,
         runId,
       }
@@ -100,13 +100,13 @@ export function createSetActivities(services: Services) {
 
     /** Returns the fingerprint of the live system that a restore would replace, or a fixed marker if the driver cannot restore in place. */
     async fingerprintOf({ source }: { source: string }): Promise<string> {
-      return withProgress(async ({ host }) => (await services.driver(source, host)).live?.fingerprint() ?? BESIDE)
+      return withProgress(async ({ host }) => (await services.driver(source, host)).live?.fingerprint() ?? NEW_INSTANCE_FINGERPRINT)
     },
 
     /** Returns the digest with which an operator confirms all targets at once. */
     async confirmationOf({ recoverySet, targets }: { recoverySet: string; targets: { source: string; fingerprint: string }[] }) {
-      const said = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
-      return { digest: createHash('sha256').update(said).digest('hex').slice(0, 16) }
+      const serialized = JSON.stringify([recoverySet, targets.map(({ source, fingerprint }) => [source, fingerprint])])
+      return { digest: createHash('sha256').update(serialized).digest('hex').slice(0, 16) }
     },
 
     /**
@@ -114,12 +114,12 @@ export function createSetActivities(services: Services) {
      *
      * @throws NOT_FOUND if no repository has it.
      */
-    async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<FoundSet> {
-      const places = membersOf(config, set).map(({ name }) => repositoriesOf(sourceOf(config, name)))
+    async findSet({ set, recoverySet }: { set: string; recoverySet?: string }): Promise<SetLookupResult> {
+      const places = listSetMembers(config, set).map(({ name }) => listSourceRepositories(getSourceConfig(config, name)))
       // The sources' own repositories come first, so their records take precedence over replicas.
       const repositories = [...new Set([...places.flatMap(([own]) => own ?? []), ...places.flat()])]
       const listed = async (repository: string) => (await services.catalog(repository)).listSets(set)
-      const answers = await Promise.allSettled(repositories.map((repository) => inTime(listed(repository), repository)))
+      const answers = await Promise.allSettled(repositories.map((repository) => withRepositoryTimeout(listed(repository), repository)))
       const failures: unknown[] = []
       const unread: string[] = []
       const records = answers.flatMap((answer, index) => {
@@ -149,12 +149,12 @@ export function createSetActivities(services: Services) {
 /** The activities that back up and recover sets. */
 export type SetActivities = ReturnType<typeof createSetActivities>
 
-const setOf = (config: Config, set: string) => named('set', config.sets, set)
+const getSetConfig = (config: Config, set: string) => getConfigEntry('set', config.sets, set)
 
 /** Returns the members of a set in restore order. */
-export function membersOf(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
-  const { sources, order } = setOf(config, set)
+export function listSetMembers(config: Config, set: string): { name: string; required: boolean; after: string[] }[] {
+  const { sources, order } = getSetConfig(config, set)
   const members = sources.map((one) => (typeof one === 'string' ? { name: one, required: true, after: [] as string[] } : one))
-  if (order === 'dependency') return inOrder(members)
+  if (order === 'dependency') return sortByDependencies(members)
   return members.map((one, index) => ({ ...one, after: members.slice(Math.max(0, index - 1), index).map(({ name }) => name) }))
 }

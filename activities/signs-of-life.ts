@@ -1,12 +1,12 @@
 /** Whether a side that people say is dead shows that it lives: asked from the host of the new side, and from where clients may be. */
 import { HoldfastError } from '../src/core/errors.ts'
-import { signsOfLife } from '../src/failover/database/signs-of-life.ts'
+import { findSignsOfLife } from '../src/failover/database/signs-of-life.ts'
 import type { Site } from '../src/failover/database/site.ts'
 import { withProgress } from './context.ts'
 import type { Services } from './services.ts'
-import { placeAt, siteOf } from './sites.ts'
+import { resolveGroupAndSite, resolveSite } from './sites.ts'
 
-interface Asked {
+interface LivenessProbeInput {
   group: string
   /** The site that is believed to be down. */
   site: string
@@ -18,12 +18,12 @@ interface Asked {
  * Creates the activity that probes a fenced site for signs of life. Both the standby's host and the control worker serve it, to probe from
  * two networks.
  */
-export function createLifeActivities({ config }: Pick<Services, 'config'>) {
+export function createLivenessActivities({ config }: Pick<Services, 'config'>) {
   return {
-    async signsOfLife({ group, site, standby, brief = false }: Asked): Promise<{ signs: string[] }> {
+    async signsOfLife({ group, site, standby, brief = false }: LivenessProbeInput): Promise<{ signs: string[] }> {
       return withProgress(async ({ signal }) => {
-        const old = await placeAt(config, { group, site }, signal)
-        return { signs: await signsOfLife(old.site, await siteOf(old.group, standby, signal), { brief }) }
+        const old = await resolveGroupAndSite(config, { group, site }, signal)
+        return { signs: await findSignsOfLife(old.site, await resolveSite(old.group, standby, signal), { brief }) }
       })
     },
   }
@@ -34,8 +34,8 @@ export function createLifeActivities({ config }: Pick<Services, 'config'>) {
  *
  * @throws FENCE_UNPROVEN if it still runs.
  */
-export async function requireDead(old: Site, standby: Site): Promise<void> {
-  const signs = await signsOfLife(old, standby)
+export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
+  const signs = await findSignsOfLife(old, standby)
   if (signs.length === 0) return
   throw new HoldfastError('FENCE_UNPROVEN', `Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
     object: old.name,

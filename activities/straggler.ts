@@ -14,21 +14,21 @@ import { currentWatchdog } from '../src/process/watchdog.ts'
  *
  * @throws CANCELLED if the attempt is stale.
  */
-export async function requireCurrent(activity: Context = Context.current()): Promise<void> {
+export async function requireCurrentAttempt(activity: Context = Context.current()): Promise<void> {
   // A stalled attempt must not record a result: the watchdog has killed its programs.
   currentWatchdog()?.signal.throwIfAborted()
   const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
   const run = await activity.client.workflowService.describeWorkflowExecution({ namespace, execution: workflowExecution })
   // A terminated run still lists the activities that were pending when it ended.
-  const open = !run.workflowExecutionInfo?.closeTime
-  if (open && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
+  const isOpen = !run.workflowExecutionInfo?.closeTime
+  if (isOpen && run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)) return
   throw new HoldfastError('CANCELLED', `attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
     object: workflowExecution?.workflowId,
   })
 }
 
 /** Returns true if the activity has finally failed, timed out or been cancelled, so that no further attempt follows. */
-export async function isGivenUp(activity: Context = Context.current()): Promise<boolean> {
+export async function isActivityAbandoned(activity: Context = Context.current()): Promise<boolean> {
   const { workflowExecution, activityId } = activity.info
   if (!workflowExecution) return false
   const { workflowId, runId } = workflowExecution
@@ -45,9 +45,9 @@ export async function isGivenUp(activity: Context = Context.current()): Promise<
 }
 
 /** Refuses to start a stale attempt, such as a task that a worker received just before a long pause. */
-export class StragglerInterceptor implements ActivityInboundCallsInterceptor {
+export class StaleAttemptInterceptor implements ActivityInboundCallsInterceptor {
   async execute(input: ActivityExecuteInput, next: Next<ActivityInboundCallsInterceptor, 'execute'>): Promise<unknown> {
-    await requireCurrent()
+    await requireCurrentAttempt()
     return next(input)
   }
 }

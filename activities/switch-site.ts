@@ -5,31 +5,31 @@ import { access } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { DrainSummary, FenceSummary, PromoteSummary, SiteFacts } from '../src/contract/failover.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { ownArchivePush } from '../src/failover/database/archive-status.ts'
-import { prepareStop } from '../src/failover/database/before-stop.ts'
+import { readArchiveCommand } from '../src/failover/database/archive-status.ts'
+import { prepareSwitchover } from '../src/failover/database/before-stop.ts'
 import { readCanary } from '../src/failover/database/canary.ts'
 import { awaitReplayEnd, type DrainOptions, drainArchive } from '../src/failover/database/drain.ts'
-import { fence } from '../src/failover/database/fence.ts'
-import { archiveInherited } from '../src/failover/database/inherited-wal.ts'
-import { awaitReach, promote } from '../src/failover/database/promote.ts'
+import { fenceSite } from '../src/failover/database/fence.ts'
+import { archiveInheritedWal } from '../src/failover/database/inherited-wal.ts'
+import { awaitReplayPast, promoteStandby } from '../src/failover/database/promote.ts'
 import { revokePromotion } from '../src/failover/database/revoke.ts'
 import { inspectSite } from '../src/failover/database/site.ts'
 import { readSlotFiles } from '../src/failover/database/slot-files.ts'
-import { unfence } from '../src/failover/database/unfence.ts'
-import { archiveOf } from './archive.ts'
+import { unfenceSite } from '../src/failover/database/unfence.ts'
+import { createWalCommands } from './archive.ts'
 import { withProgress } from './context.ts'
 import type { Services } from './services.ts'
-import { requireDead } from './signs-of-life.ts'
-import { otherSite, type Place, placeAt, siteOf, stopTimeout } from './sites.ts'
+import { requireSiteDown } from './signs-of-life.ts'
+import { getOtherSiteName, type SiteRef, resolveGroupAndSite, resolveSite, getStopTimeoutMs } from './sites.ts'
 
-interface Replayed {
+interface ReplayTarget {
   mustReach?: { lsn: string; timeline: number }
   mustPass?: string
   mayMiss?: boolean
   timeoutMs?: number
 }
 
-interface Promotion {
+interface PromotionOptions {
   epoch: number
   mustReach?: { lsn: string; timeline: number }
   /** True if operators confirmed that the old primary is down, and Holdfast could not verify it. */
@@ -40,23 +40,23 @@ interface Promotion {
  * Time without new WAL after which replay counts as finished. Must exceed the standby's `wal_retrieve_retry_interval`, but adds to the
  * outage.
  */
-const QUIET_MS = 1_500
+const REPLAY_IDLE_MS = 1_500
 
 /** How long a planned switchover waits for the archive backlog while the primary still serves clients. */
-const BACKLOG_MS = 60_000
+const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
 export function createSwitchActivities({ config }: Pick<Services, 'config'>) {
-  const at: At = (place, context) => placeAt(config, place, context.signal)
-  return { ...looking(config, at), ...switching(at) }
+  const resolve: SiteResolver = (place, context) => resolveGroupAndSite(config, place, context.signal)
+  return { ...createInspectAndDrainActivities(config, resolve), ...createRoleChangeActivities(resolve) }
 }
 
-type At = (place: Place, context: { signal: AbortSignal }) => ReturnType<typeof placeAt>
+type SiteResolver = (place: SiteRef, context: { signal: AbortSignal }) => ReturnType<typeof resolveGroupAndSite>
 
-function looking(config: Services['config'], at: At) {
+function createInspectAndDrainActivities(config: Services['config'], resolve: SiteResolver) {
   return {
-    async inspect(place: Place): Promise<SiteFacts> {
+    async inspect(place: SiteRef): Promise<SiteFacts> {
       return withProgress(async (context) => {
-        const { site } = await at(place, context)
+        const { site } = await resolve(place, context)
         const state = await inspectSite(site)
         const walReadable = await access(join(site.dataDir, 'pg_wal')).then(
           () => true,
@@ -81,11 +81,11 @@ function looking(config: Services['config'], at: At) {
     },
 
     async drainArchive(
-      input: Place & DrainOptions,
+      input: SiteRef & DrainOptions,
     ): Promise<Pick<DrainSummary, 'reachable' | 'segments' | 'detail'> & { lastRecord?: string }> {
       return withProgress(async (context) => {
-        const { group, site } = await at(input, context)
-        const push = archiveOf(config, group, site)?.push ?? (await ownArchivePush(site))
+        const { group, site } = await resolve(input, context)
+        const push = createWalCommands(config, group, site)?.push ?? (await readArchiveCommand(site))
         if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
         const drained = await drainArchive(site, push, input)
         return {
@@ -98,11 +98,11 @@ function looking(config: Services['config'], at: At) {
     },
 
     /** Archives the WAL that a promoted site received from the old primary and that is missing from the archive. */
-    async archiveInherited(input: Place): Promise<{ segments: number }> {
+    async archiveInherited(input: SiteRef): Promise<{ segments: number }> {
       return withProgress(async (context) => {
-        const { group, site } = await at(input, context)
-        const archive = archiveOf(config, group, site)
-        return { segments: archive ? (await archiveInherited(site, archive)).length : 0 }
+        const { group, site } = await resolve(input, context)
+        const archive = createWalCommands(config, group, site)
+        return { segments: archive ? (await archiveInheritedWal(site, archive)).length : 0 }
       })
     },
 
@@ -111,13 +111,13 @@ function looking(config: Services['config'], at: At) {
      *
      * @throws LAG_TOO_LARGE on timeout, unless `mayMiss` allows losing the WAL up to `mustPass`.
      */
-    async awaitReplay(input: Place & Replayed): Promise<{ replayedLsn: string; reached: boolean }> {
+    async awaitReplay(input: SiteRef & ReplayTarget): Promise<{ replayedLsn: string; reached: boolean }> {
       return withProgress(async (context) => {
-        const { site } = await at(input, context)
+        const { site } = await resolve(input, context)
         const { mustReach, mustPass, timeoutMs = 60_000 } = input
-        if (mustReach) return { replayedLsn: await awaitReach(site, mustReach, timeoutMs), reached: true }
+        if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }
         const { replayedLsn, reached } = await awaitReplayEnd(site, {
-          quietMs: QUIET_MS,
+          quietMs: REPLAY_IDLE_MS,
           timeoutMs,
           ...(mustPass !== undefined && { mustPass }),
         })
@@ -136,20 +136,20 @@ function looking(config: Services['config'], at: At) {
   }
 }
 
-function switching(at: At) {
+function createRoleChangeActivities(resolve: SiteResolver) {
   return {
     /** Prepares a running primary for a quick shutdown. Returns the number of WAL segments that are still not archived. */
-    async prepareStop(input: Place): Promise<{ waiting: number }> {
-      return withProgress(async (context) => prepareStop((await at(input, context)).site, BACKLOG_MS))
+    async prepareStop(input: SiteRef): Promise<{ waiting: number }> {
+      return withProgress(async (context) => prepareSwitchover((await resolve(input, context)).site, ARCHIVE_BACKLOG_TIMEOUT_MS))
     },
 
-    async fenceOldPrimary(input: Place & { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
+    async fenceOldPrimary(input: SiteRef & { epoch: number; mode: 'planned' | 'unplanned' }): Promise<FenceSummary> {
       return withProgress(async (context) => {
-        const { group, site } = await at(input, context)
-        const report = await fence(site, {
+        const { group, site } = await resolve(input, context)
+        const report = await fenceSite(site, {
           epoch: input.epoch,
           mode: input.mode,
-          timeoutMs: stopTimeout(group),
+          timeoutMs: getStopTimeoutMs(group),
           onStep: (phase) => context.onProgress({ phase }),
         })
         return {
@@ -166,17 +166,17 @@ function switching(at: At) {
       })
     },
 
-    async promoteReplica(input: Place & Promotion): Promise<PromoteSummary> {
+    async promoteReplica(input: SiteRef & PromotionOptions): Promise<PromoteSummary> {
       return withProgress(async (context) => {
-        const { group, site } = await at(input, context)
+        const { group, site } = await resolve(input, context)
         const last = await readCanary(site).catch(() => undefined)
-        const old = otherSite(group, site.name)
-        const report = await promote(site, {
+        const old = getOtherSiteName(group, site.name)
+        const report = await promoteStandby(site, {
           epoch: input.epoch,
           // The workflow recorded the point of no return before it scheduled this activity. A manual confirmation may be outdated by now,
           // so the old primary is probed again.
           recordNoReturn: async () => {
-            if (input.attested) await requireDead(await siteOf(group, old, context.signal), site)
+            if (input.attested) await requireSiteDown(await resolveSite(group, old, context.signal), site)
           },
           canary: site.database.canary,
           ...(input.mustReach && { mustReach: input.mustReach }),
@@ -192,15 +192,15 @@ function switching(at: At) {
     },
 
     /** Prevents stale attempts of this run from promoting the site. Returns whether the site is already promoted. */
-    async revokePromotion(input: Place & { epoch: number }): Promise<{ promoted: boolean }> {
+    async revokePromotion(input: SiteRef & { epoch: number }): Promise<{ promoted: boolean }> {
       return withProgress(async (context) => {
-        const { promoted } = await revokePromotion((await at(input, context)).site, input.epoch)
+        const { promoted } = await revokePromotion((await resolve(input, context)).site, input.epoch)
         return { promoted }
       })
     },
 
-    async unfence(input: Place & { epoch: number }): Promise<void> {
-      await withProgress(async (context) => unfence((await at(input, context)).site, input.epoch))
+    async unfence(input: SiteRef & { epoch: number }): Promise<void> {
+      await withProgress(async (context) => unfenceSite((await resolve(input, context)).site, input.epoch))
     },
   }
 }

@@ -1,13 +1,13 @@
 /** Retrieves recovery points from archive storage classes such as Glacier, and determines which of them are readable. */
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { seconds } from '../src/core/duration.ts'
-import { retrieval } from '../src/config/schema/transitions.ts'
+import { parseDurationSeconds } from '../src/core/duration.ts'
+import { retrievalSchema } from '../src/config/schema/transitions.ts'
 import { withProgress } from './context.ts'
-import { openSource, repositoryOf, type Services } from './services.ts'
+import { openSourceRepository, resolveRepositoryName, type Services } from './services.ts'
 
 /** The progress of retrieving one recovery point. */
-export interface Thaw {
+export interface RetrievalStatus {
   /** Number of its objects in an archive storage class. */
   archived: number
   /** Number of those objects that are not readable yet. */
@@ -17,18 +17,18 @@ export interface Thaw {
   lookSeconds: number
 }
 
-interface Point {
+interface RetrievalTarget {
   source: string
   id: string
   repository?: string
 }
 
 /** Creates the activity that requests and polls a retrieval. */
-export function createThaw(services: Services) {
+export function createRetrievalActivities(services: Services) {
   const { config } = services
-  const howOf = (repository: string) => {
+  const getRetrievalSettings = (repository: string) => {
     const found = config.repositories[repository]
-    return retrieval.unwrap().parse((found?.type === 's3' && found.retrieval) || {})
+    return retrievalSchema.unwrap().parse((found?.type === 's3' && found.retrieval) || {})
   }
   return {
     /**
@@ -36,10 +36,10 @@ export function createThaw(services: Services) {
      *
      * @throws INTEGRITY if an object is missing.
      */
-    async thawPoint({ source, id, repository, ask }: Point & { ask: boolean }): Promise<Thaw> {
+    async thawPoint({ source, id, repository, ask }: RetrievalTarget & { ask: boolean }): Promise<RetrievalStatus> {
       return withProgress(async (context) => {
-        const { tier, days, look } = howOf(repositoryOf(config, source, repository))
-        const { store, catalog } = await openSource(services, source, repository)
+        const { tier, days, look: pollInterval } = getRetrievalSettings(resolveRepositoryName(config, source, repository))
+        const { store, catalog } = await openSourceRepository(services, source, repository)
         const { manifest } = await catalog.readManifest(source, id)
         const states = await mapConcurrently(manifest.artifacts, async ({ key }) => {
           context.signal.throwIfAborted()
@@ -50,7 +50,7 @@ export function createThaw(services: Services) {
         })
         const archived = states.filter((state) => state !== undefined)
         const left = archived.filter((state) => state !== 'readable').length
-        return { archived: archived.length, left, tier, lookSeconds: seconds(look) }
+        return { archived: archived.length, left, tier, lookSeconds: parseDurationSeconds(pollInterval) }
       })
     },
   }

@@ -3,10 +3,10 @@ import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
 import { DEFAULT_STALL_TIMEOUT } from '../src/config/schema/every-source.ts'
 import type { Config } from '../src/config/schema.ts'
-import { seconds } from '../src/core/duration.ts'
+import { parseDurationSeconds } from '../src/core/duration.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import { Watchdog } from '../src/process/watchdog.ts'
-import { progressText } from '../src/runs/progress.ts'
+import { formatProgress } from '../src/runs/progress.ts'
 import { latestProgress } from './heartbeat.ts'
 
 /** Applies the source's `stallTimeout` to the activity types in `watched`. */
@@ -40,22 +40,22 @@ export async function withWatchdog<T>(
   { source, timeout }: { source: string | undefined; timeout: string },
   body: () => Promise<T>,
 ): Promise<T> {
-  const stalled = (facts: string[], cause?: unknown) => {
+  const stalledError = (facts: string[], cause?: unknown) => {
     const step = `The step ${activity.info.activityType}${source === undefined ? '' : ` of ${source}`}`
-    const last = progressText(latestProgress(activity) ?? {})
+    const last = formatProgress(latestProgress(activity) ?? {})
     const sentences = [`${step} made no progress for ${timeout} and was stopped`, ...(last ? [`Last progress: ${last}`] : []), ...facts]
     return new HoldfastError('STALLED', sentences.join('. '), { object: source, cause })
   }
   const watchdog = new Watchdog({
-    timeoutMs: seconds(timeout) * 1000,
+    timeoutMs: parseDurationSeconds(timeout) * 1000,
     errorOf: ({ waitingFor, leftovers }) =>
-      stalled([...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []), ...leftovers]),
+      stalledError([...(waitingFor.length > 0 ? [`It was waiting for: ${waitingFor.slice(0, 6).join(', ')}`] : []), ...leftovers]),
   })
   try {
     return await watchdog.run(body)
   } catch (error) {
     // The step failed after a longer timeout of its own. Each retry would hide the stall for that long again.
     const isRetryable = error instanceof HoldfastError && error.retryable
-    throw isRetryable && watchdog.isOverdue ? stalled([messageOf(error)], error) : error
+    throw isRetryable && watchdog.isOverdue ? stalledError([messageOf(error)], error) : error
   }
 }

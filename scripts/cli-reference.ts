@@ -7,7 +7,7 @@ import { EXIT } from '../src/core/errors.ts'
 type Command = ReturnType<typeof createProgram>['command']
 
 /** Returns the expected content of docs/cli.md. */
-export function cliPage(): string {
+export function renderCliReference(): string {
   const unused = async () => {}
   const { command: program } = createProgram({
     serve: unused,
@@ -36,36 +36,36 @@ ${exits.join('\n')}
 
 ## Options of every command
 
-${optionsTable(program)}
-${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((one) => one.helpGroup() === family).flatMap((one) => sections(one))]).join('\n')}`
+${renderOptionsTable(program)}
+${families.flatMap((family) => [`## ${family.replace(/:$/, '')}\n`, ...program.commands.filter((one) => one.helpGroup() === family).flatMap((one) => renderSections(one))]).join('\n')}`
 }
 
 /** Renders one section per command, or one per subcommand if it has any. */
-const sections = (command: Command, before = 'holdfast'): string[] => {
-  const name = `${before} ${command.name()}`
-  return command.commands.length === 0 ? [section(command, name)] : command.commands.flatMap((inner) => sections(inner, name))
+const renderSections = (command: Command, prefix = 'holdfast'): string[] => {
+  const name = `${prefix} ${command.name()}`
+  return command.commands.length === 0 ? [renderSection(command, name)] : command.commands.flatMap((inner) => renderSections(inner, name))
 }
 
-function section(command: Command, name: string): string {
+function renderSection(command: Command, name: string): string {
   return `### ${name}
 
 \`${name} ${command.usage()}\`
 
-${escaped(command.description())}
-${command.options.length > 0 ? `\n${optionsTable(command)}` : ''}`
+${escapeMarkdown(command.description())}
+${command.options.length > 0 ? `\n${renderOptionsTable(command)}` : ''}`
 }
 
-function optionsTable(command: Command): string {
+function renderOptionsTable(command: Command): string {
   const rows = command.options
     .filter(({ hidden }) => !hidden)
     .map(({ flags, description, argChoices, defaultValue, defaultValueDescription, mandatory }) => {
-      const standing = mandatory ? 'needed' : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
-      return `| ${code(flags)} | ${standing} | ${escaped([description, argChoices?.join(', ')].filter(Boolean).join(': '))} |\n`
+      const defaultText = mandatory ? 'needed' : (defaultValueDescription ?? (defaultValue ? `\`${defaultValue}\`` : ''))
+      return `| ${inlineCode(flags)} | ${defaultText} | ${escapeMarkdown([description, argChoices?.join(', ')].filter(Boolean).join(': '))} |\n`
     })
   return `| option | default | meaning |\n| --- | --- | --- |\n${rows.join('')}`
 }
 
-const code = (text: string): string => `\`${text.replaceAll('|', '\\|')}\``
-const escaped = (text: string): string => text.replaceAll('|', '\\|').replaceAll('<', '&lt;')
+const inlineCode = (text: string): string => `\`${text.replaceAll('|', '\\|')}\``
+const escapeMarkdown = (text: string): string => text.replaceAll('|', '\\|').replaceAll('<', '&lt;')
 
-if (import.meta.main) writeFileSync(join(import.meta.dirname, '..', 'docs', 'cli.md'), cliPage())
+if (import.meta.main) writeFileSync(join(import.meta.dirname, '..', 'docs', 'cli.md'), renderCliReference())

@@ -17,7 +17,7 @@ interface LockedPackage {
   libc?: string[]
   optionalDependencies?: Record<string, string>
 }
-export interface Lock {
+export interface PackageLock {
   packages: Record<string, LockedPackage>
 }
 
@@ -25,26 +25,26 @@ const OS = ['android', 'darwin', 'freebsd', 'linux', 'win32', 'openharmony', 'wa
 const CPU = ['arm64', 'arm', 'x64', 'ia32', 'ppc64', 's390x', 'riscv64', 'loong64', 'wasm32']
 
 /** Returns the missing lockfile entries of optional packages, keyed by path. */
-export function missingFrom(lock: Lock): Record<string, LockedPackage> {
+export function findMissingPackages(lock: PackageLock): Record<string, LockedPackage> {
   const missing: Record<string, LockedPackage> = {}
   for (const [path, entry] of Object.entries(lock.packages)) {
     for (const [name, version] of Object.entries(entry.optionalDependencies ?? {})) {
       if (!isLocked(lock, path, name))
-        missing[`node_modules/${name}`] = { version, ...sorted({ ...kinship(entry), ...platformOf(name), optional: true }) }
+        missing[`node_modules/${name}`] = { version, ...sortFields({ ...pickDevFlags(entry), ...parsePlatform(name), optional: true }) }
     }
   }
   return missing
 }
 
 /** Follows Node's resolution: searches the package's own `node_modules`, then each enclosing `node_modules`. */
-function isLocked(lock: Lock, path: string, name: string): boolean {
+function isLocked(lock: PackageLock, path: string, name: string): boolean {
   for (let folder = path; ; folder = folder.slice(0, Math.max(0, folder.lastIndexOf('node_modules/') - 1))) {
     if (`${folder ? `${folder}/` : ''}node_modules/${name}` in lock.packages) return true
     if (!folder) return false
   }
 }
 
-function kinship({ dev, devOptional }: LockedPackage): LockedPackage {
+function pickDevFlags({ dev, devOptional }: LockedPackage): LockedPackage {
   return { ...(dev ? { dev } : {}), ...(devOptional ? { devOptional } : {}) }
 }
 
@@ -52,7 +52,7 @@ function kinship({ dev, devOptional }: LockedPackage): LockedPackage {
  * Derives `os`, `cpu` and `libc` from a name such as `@swc/core-linux-arm-gnueabihf`. npm needs only these fields to skip the package on
  * other platforms.
  */
-function platformOf(name: string): LockedPackage {
+function parsePlatform(name: string): LockedPackage {
   const words = name.split(/[-/]/)
   const os = OS.filter((word) => words.includes(word))
   const cpu = CPU.filter((word) => words.includes(word))
@@ -61,14 +61,14 @@ function platformOf(name: string): LockedPackage {
 }
 
 /** Sorts the fields as npm does, so that its next write produces no diff. */
-function sorted(entry: LockedPackage): LockedPackage {
+function sortFields(entry: LockedPackage): LockedPackage {
   return Object.fromEntries(Object.entries(entry).sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
 function main(): void {
   const file = join(import.meta.dirname, '..', 'package-lock.json')
-  const lock = JSON.parse(readFileSync(file, 'utf8')) as Lock
-  const missing = missingFrom(lock)
+  const lock = JSON.parse(readFileSync(file, 'utf8')) as PackageLock
+  const missing = findMissingPackages(lock)
   const names = Object.keys(missing)
   const [root, ...others] = Object.entries({ ...lock.packages, ...missing })
   const ordered = others.sort(([a], [b]) => a.localeCompare(b, 'en'))

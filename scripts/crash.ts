@@ -10,14 +10,14 @@ import { ensureToolbox } from './toolbox/ensure.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 /** Scripts must not import test code, so the crash harness runs as a child process. */
-const ROUNDS = join(ROOT, 'test', 'support', 'crash', 'main.ts')
+const CRASH_HARNESS = join(ROOT, 'test', 'support', 'crash', 'main.ts')
 
 const stop = new AbortController()
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort())
 
 try {
   await ensureToolbox({ progress: (line) => process.stderr.write(`${line}\n`), signal: stop.signal })
-  const command = { program: process.execPath, args: [ROUNDS, ...process.argv.slice(2)], cwd: ROOT }
+  const command = { program: process.execPath, args: [CRASH_HARNESS, ...process.argv.slice(2)], cwd: ROOT }
   const rounds = launch(command, ['ignore', 'inherit', 'inherit'])
   const end = () => process.kill(rounds.pid, 'SIGTERM')
   stop.signal.addEventListener('abort', end, { once: true })

@@ -8,9 +8,11 @@ import { EXIT_MEANINGS } from '../src/cli/build.ts'
 import { ERRORS, EXIT, type ErrorEntry } from '../src/core/errors.ts'
 
 /** Returns the expected content of docs/errors.md. */
-export function errorsPage(): string {
+export function renderErrorsReference(): string {
   const codes = Object.entries<ErrorEntry>(ERRORS).sort(([a], [b]) => (a < b ? -1 : 1))
-  const rows = codes.map(([code, entry]) => `| \`${code}\` | ${entry.retryable ? 'yes' : 'no'} | ${entry.exitCode} | ${cell(entry.next)} |`)
+  const rows = codes.map(
+    ([code, entry]) => `| \`${code}\` | ${entry.retryable ? 'yes' : 'no'} | ${entry.exitCode} | ${escapeCell(entry.next)} |`,
+  )
   const exits = Object.entries(EXIT_MEANINGS).map(([name, meaning]) => `| ${EXIT[name as keyof typeof EXIT]} | ${meaning} |`)
   return `# Errors
 
@@ -31,12 +33,12 @@ ${exits.join('\n')}
 `
 }
 
-function cell(text: string): string {
+function escapeCell(text: string): string {
   return text.replaceAll('|', '\\|')
 }
 
 if (import.meta.main) {
   const docs = join(import.meta.dirname, '..', 'docs')
   mkdirSync(docs, { recursive: true })
-  writeFileSync(join(docs, 'errors.md'), errorsPage())
+  writeFileSync(join(docs, 'errors.md'), renderErrorsReference())
 }

@@ -1,17 +1,17 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable of a Git checkout. Before `init`, it installs the programs that every backup needs. */
-import { commandOf } from '../src/cli/words.ts'
+import { findCommandName } from '../src/cli/words.ts'
 
-const NEEDED = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']
+const REQUIRED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'setpriv', 'temporal']
 
-async function installed(): Promise<boolean> {
+async function installRequiredPrograms(): Promise<boolean> {
   const [{ ensureToolbox }, { PROGRAMS }, { HoldfastError, messageOf }] = await Promise.all([
     import('./toolbox/ensure.ts'),
     import('./toolbox/programs.ts'),
     import('../src/core/errors.ts'),
   ])
   try {
-    await ensureToolbox({ only: PROGRAMS.filter(({ name }) => NEEDED.includes(name)) })
+    await ensureToolbox({ only: PROGRAMS.filter(({ name }) => REQUIRED_PROGRAMS.includes(name)) })
     return true
   } catch (error) {
     process.stderr.write(`${messageOf(error)}\n${error instanceof HoldfastError ? `next: ${error.next}\n` : ''}`)
@@ -21,5 +21,5 @@ async function installed(): Promise<boolean> {
 
 const args = process.argv.slice(2)
 const isHelp = args.some((word) => ['-h', '--help'].includes(word))
-if (commandOf(args) !== 'init' || isHelp || (await installed())) await import('../workers/holdfast.ts')
+if (findCommandName(args) !== 'init' || isHelp || (await installRequiredPrograms())) await import('../workers/holdfast.ts')
 else process.exitCode = 1

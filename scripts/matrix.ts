@@ -7,18 +7,18 @@
 import { readFile, realpath, rm, symlink, writeFile } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { messageOf } from '../src/core/errors.ts'
-import { versionOf } from '../src/drivers/postgres-common/programs.ts'
+import { readProgramVersion } from '../src/drivers/postgres-common/programs.ts'
 import type { Command } from '../src/process/command.ts'
 import { launch } from '../src/process/launch.ts'
 import { run } from '../src/process/run.ts'
 import { terminate } from '../src/process/terminate.ts'
-import type { Report } from './quickstart/report.ts'
+import type { QuickstartReport } from './quickstart/report.ts'
 import { ensureToolbox } from './toolbox/ensure.ts'
 import { findProgram } from './toolbox/find.ts'
-import { POSTGRES_BIN, postgresBin, type PostgresVersion, reachableFolder } from './toolbox/postgres.ts'
+import { POSTGRES_BIN, postgresBin, type PostgresVersion, createAccessibleTempDir } from './toolbox/postgres.ts'
 import { PAIR, PROGRAMS } from './toolbox/programs.ts'
 
-const PAGE = join(import.meta.dirname, '../README.md')
+const README = join(import.meta.dirname, '../README.md')
 const QUICKSTART = join(import.meta.dirname, 'quickstart/main.ts')
 const TABLE = /(<!-- written by npm run matrix -->\n)([\s\S]*?)(<!-- end -->)/
 /** Maps quickstart steps to the column titles of the table. */
@@ -36,46 +36,46 @@ const stop = new AbortController()
 for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => stop.abort())
 
 await ensureToolbox({ only: PAIR, signal: stop.signal })
-const own = String(Number.parseInt(await versionOf(join(POSTGRES_BIN, 'postgres')), 10))
+const systemMajor = String(Number.parseInt(await readProgramVersion(join(POSTGRES_BIN, 'postgres')), 10))
 const others = PROGRAMS.flatMap(({ name }) => /^postgres-(\d+)$/.exec(name)?.[1] ?? [])
-const all = [...new Set([own, ...others])].sort()
+const all = [...new Set([systemMajor, ...others])].sort()
 const chosen = process.argv.slice(2)
 let failed = false
 for (const major of all) {
   if (stop.signal.aborted || (chosen.length > 0 && !chosen.includes(major))) continue
   try {
-    if (major !== own) await install(major)
-    const { ok, row } = await test(major)
+    if (major !== systemMajor) await install(major)
+    const { ok, row } = await testVersion(major)
     if (!ok) failed = true
-    await write(major, row)
+    await writeReadmeRow(major, row)
   } catch (error) {
     failed = true
     process.stdout.write(`PostgreSQL ${major}: ${messageOf(error)}\n`)
   }
 }
-process.stdout.write(`\n${TABLE.exec(await readFile(PAGE, 'utf8'))?.[2]}\n`)
+process.stdout.write(`\n${TABLE.exec(await readFile(README, 'utf8'))?.[2]}\n`)
 process.exitCode = stop.signal.aborted ? 130 : failed ? 1 : 0
 
-async function test(major: string): Promise<{ ok: boolean; row: string }> {
-  const folder = await reachableFolder('holdfast-matrix-')
+async function testVersion(major: string): Promise<{ ok: boolean; row: string }> {
+  const folder = await createAccessibleTempDir('holdfast-matrix-')
   try {
-    const binDir = major === own ? POSTGRES_BIN : await binDirOf(major, folder)
+    const binDir = major === systemMajor ? POSTGRES_BIN : await prepareBinDir(major, folder)
     const env = { PATH: [folder, binDir, process.env['PATH']].join(delimiter) }
     const file = join(folder, 'report.json')
-    const args = ['--in-place', '--scale', '5', '--json', file, ...(major === own ? [] : ['--postgres', major])]
+    const args = ['--in-place', '--scale', '5', '--json', file, ...(major === systemMajor ? [] : ['--postgres', major])]
     const quickstart = launch({ program: process.execPath, args: [QUICKSTART, ...args], env }, ['ignore', 'inherit', 'inherit'])
     const end = () => void terminate(quickstart, { graceMs: 60_000 })
     stop.signal.addEventListener('abort', end, { once: true })
     await quickstart.exited
     stop.signal.throwIfAborted()
-    const report = JSON.parse(await readFile(file, 'utf8')) as Report
+    const report = JSON.parse(await readFile(file, 'utf8')) as QuickstartReport
     const cells = Object.keys(STEPS).map((name) => {
       const step = report.steps.find((one) => one.name === name)
       return step === undefined ? 'not reached' : step.ok ? 'yes' : 'failed'
     })
     const versions = await Promise.all([
-      said({ program: join(binDir, 'postgres'), args: ['--version'] }),
-      said({ program: 'pgbackrest', args: ['version'], env, cwd: '/' }),
+      queryVersion({ program: join(binDir, 'postgres'), args: ['--version'] }),
+      queryVersion({ program: 'pgbackrest', args: ['version'], env, cwd: '/' }),
     ])
     return { ok: report.ok, row: `| ${[...versions, ...cells].join(' | ')} |` }
   } finally {
@@ -84,7 +84,7 @@ async function test(major: string): Promise<{ ok: boolean; row: string }> {
 }
 
 /** Runs a version command and returns the version in its output, like `17.10` or `19rc1`. */
-async function said(command: Command): Promise<string> {
+async function queryVersion(command: Command): Promise<string> {
   return / (\d\S*)/.exec((await run(command)).stdout)?.[1] ?? 'unknown'
 }
 
@@ -96,20 +96,20 @@ async function install(major: string): Promise<void> {
 /**
  * Returns the version's program directory. Also links the newest pgBackRest into `folder`, because Debian's may not support that version.
  */
-async function binDirOf(major: string, folder: string): Promise<string> {
+async function prepareBinDir(major: string, folder: string): Promise<string> {
   await symlink(await realpath(findProgram('pgbackrest-newest')), join(folder, 'pgbackrest'))
   return postgresBin(Number(major) as PostgresVersion)
 }
 
 /** Replaces the version's row in the README table, and keeps the rows of other versions. */
-async function write(major: string, row: string): Promise<void> {
-  const text = await readFile(PAGE, 'utf8')
+async function writeReadmeRow(major: string, row: string): Promise<void> {
+  const text = await readFile(README, 'utf8')
   const rows = (TABLE.exec(text)?.[2] ?? '')
     .split('\n')
     .filter((line) => /^\| \d/.test(line) && Number.parseInt(line.slice(2), 10) !== Number(major))
   const table = `${HEAD}${[...rows, row].sort().join('\n')}\n`
   await writeFile(
-    PAGE,
+    README,
     text.replace(TABLE, (_, begin: string, __, end: string) => `${begin}${table}${end}`),
   )
 }

@@ -9,21 +9,21 @@ import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import type { PointSummary } from '../src/core/records.ts'
 import { assessHealth } from '../src/state/health.ts'
-import { type Known, type Overview, overviewOf, type RunSeen } from '../src/state/overview.ts'
+import { type SourceFactsInput, type Overview, buildSourceFacts, type RunListing } from '../src/state/overview.ts'
 import { overviewPage } from '../src/web/pages/overview.ts'
-import { nothingSeen, openSamplePage } from './sample-page.ts'
+import { emptyObservations, openSamplePage } from './sample-page.ts'
 import { findProgram } from './toolbox/find.ts'
 
 const ROOT = join(import.meta.dirname, '..')
 export const PICTURE = join(ROOT, 'docs/page.png')
 /** Stores the fingerprint of the page at the time of the screenshot. */
-export const TAKEN_OF = join(ROOT, 'docs/page.sha256')
+export const FINGERPRINT_FILE = join(ROOT, 'docs/page.sha256')
 
 const NOW = Date.parse('2026-03-10T09:30:00Z')
 const ago = (minutes: number) => new Date(NOW - minutes * 60_000).toISOString()
 const DAY = 24 * 60
 
-function points(source: string, count: number, newest: number, bytes: number, verified: (day: number) => boolean | undefined) {
+function samplePoints(source: string, count: number, newest: number, bytes: number, verified: (day: number) => boolean | undefined) {
   return Array.from({ length: count }, (_, day): PointSummary => {
     const at = ago(newest + day * DAY)
     const ok = verified(day)
@@ -36,38 +36,42 @@ function points(source: string, count: number, newest: number, bytes: number, ve
   })
 }
 
-const ended = (type: string, about: string, minutes: number, seconds: number): RunSeen => ({
+const completedRun = (type: string, about: string, minutes: number, seconds: number): RunListing => ({
   ...{ workflowId: `${type}/${about}/${ago(minutes).slice(0, 10)}`, type, about, outcome: 'success' },
   ...{ startedAt: ago(minutes), endedAt: ago(minutes - seconds / 60) },
 })
 
-export function sample(): Overview {
-  const runs = [ended('backup', 'orders', 14, 95), ended('verifyRestore', 'orders', 12, 312), ended('backup', 'sessions', 190, 7)]
-  const known = (more: Pick<Known, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>, next: number): Known => ({
+export function sampleOverview(): Overview {
+  const runs = [
+    completedRun('backup', 'orders', 14, 95),
+    completedRun('verifyRestore', 'orders', 12, 312),
+    completedRun('backup', 'sessions', 190, 7),
+  ]
+  const known = (more: Pick<SourceFactsInput, 'driver' | 'points' | 'restoreSeconds' | 'objectives'>, next: number): SourceFactsInput => ({
     ...{ freshness: '25h', runs, now: NOW, next: ago(-next) },
     ...more,
   })
-  const orders = points('orders', 88, 14, 48e9, (day) => day !== 31)
-  const sessions = points('sessions', 60, 190, 2.1e9, () => true)
-  const uploads = points('uploads', 40, 2 * DAY, 310e9, (day) => (day % 7 === 2 ? true : undefined))
+  const orders = samplePoints('orders', 88, 14, 48e9, (day) => day !== 31)
+  const sessions = samplePoints('sessions', 60, 190, 2.1e9, () => true)
+  const uploads = samplePoints('uploads', 40, 2 * DAY, 310e9, (day) => (day % 7 === 2 ? true : undefined))
   const sources = [
-    overviewOf(
+    buildSourceFacts(
       'orders',
       known({ driver: 'postgres-physical', points: orders, restoreSeconds: 312, objectives: { rpo: '15m', rto: '1h' } }, 46),
     ),
-    overviewOf('sessions', known({ driver: 'redis', points: sessions, restoreSeconds: 9 }, 170)),
-    overviewOf('uploads', known({ driver: 'bucket', points: uploads, restoreSeconds: 1900 }, 480)),
+    buildSourceFacts('sessions', known({ driver: 'redis', points: sessions, restoreSeconds: 9 }, 170)),
+    buildSourceFacts('uploads', known({ driver: 'bucket', points: uploads, restoreSeconds: 1900 }, 480)),
   ]
-  return assessHealth({ ...nothingSeen(), at: new Date(NOW).toISOString(), sources, runs })
+  return assessHealth({ ...emptyObservations(), at: new Date(NOW).toISOString(), sources, runs })
 }
 
 /** The signed-in user. */
-const ANA = { name: 'ana', role: 'operator' } as const
+const VIEWER = { name: 'ana', role: 'operator' } as const
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export function fingerprint(): string {
   const style = readFileSync(join(ROOT, 'src/web/style.css'), 'utf8')
-  const shown = overviewPage(sample(), { person: { ...ANA, by: 'token' }, once: '' })
+  const shown = overviewPage(sampleOverview(), { person: { ...VIEWER, by: 'token' }, once: '' })
   return createHash('sha256')
     .update(shown + style)
     .digest('hex')
@@ -75,9 +79,9 @@ export function fingerprint(): string {
 
 async function main(): Promise<void> {
   process.env['TZ'] = 'UTC'
-  const page = await openSamplePage(sample)
+  const page = await openSamplePage(sampleOverview)
   const url = await page.server.listen({ port: 0, host: '127.0.0.1' })
-  const token = await page.token(ANA.name, ANA.role)
+  const token = await page.token(VIEWER.name, VIEWER.role)
   const browser = await chromium.launch({ executablePath: findProgram('chromium') })
   try {
     const context = await browser.newContext({ viewport: { width: 1040, height: 760 } })
@@ -89,7 +93,7 @@ async function main(): Promise<void> {
     await browser.close()
     await page.close()
   }
-  writeFileSync(TAKEN_OF, `${fingerprint()}\n`)
+  writeFileSync(FINGERPRINT_FILE, `${fingerprint()}\n`)
 }
 
 if (import.meta.main) await main()

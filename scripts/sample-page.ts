@@ -9,11 +9,11 @@ import type { Role } from '../src/contract/vocabulary.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { assessHealth } from '../src/state/health.ts'
 import type { Observations, Overview } from '../src/state/overview.ts'
-import { createWatched, type Watched } from '../src/state/watch.ts'
-import { createWebServer, type WebParts } from '../src/web/server.ts'
+import { createRefreshingCache, type RefreshingCache } from '../src/state/watch.ts'
+import { createWebServer, type WebContext } from '../src/web/server.ts'
 
 export interface SamplePage {
-  state: Watched<Overview>
+  state: RefreshingCache<Overview>
   server: FastifyInstance
   /** Creates an access token. Once a token exists, the server requires authentication. */
   token(name: string, role: Role): Promise<string>
@@ -21,13 +21,13 @@ export interface SamplePage {
   close(): Promise<void>
 }
 
-export interface SampleParts {
+export interface SamplePageOptions {
   /** Additional lines of YAML for the configuration. */
   config?: string
-  client?: WebParts['client']
+  client?: WebContext['client']
 }
 
-const SMALL = `
+const MINIMAL_CONFIG = `
 repositories: {}
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
@@ -35,7 +35,7 @@ sources: {}
 `
 
 /** Returns empty observations, to be spread and partly overridden. */
-export const nothingSeen = (): Observations => ({
+export const emptyObservations = (): Observations => ({
   at: new Date().toISOString(),
   ...{
     sources: [],
@@ -53,22 +53,22 @@ export const nothingSeen = (): Observations => ({
 })
 
 export async function openSamplePage(
-  look: () => Partial<Observations>,
-  { client, config: more = '' }: SampleParts = {},
+  observe: () => Partial<Observations>,
+  { client, config: more = '' }: SamplePageOptions = {},
 ): Promise<SamplePage> {
   const dir = await mkdtemp(join(tmpdir(), 'holdfast-web-'))
   const tokensFile = join(dir, 'tokens.json')
-  const config = parseConfig(SMALL + more, 'test')
-  const state = createWatched(async () => assessHealth({ ...nothingSeen(), ...look() }), 20)
-  const away = async () => {
+  const config = parseConfig(MINIMAL_CONFIG + more, 'test')
+  const state = createRefreshingCache(async () => assessHealth({ ...emptyObservations(), ...observe() }), 20)
+  const unreachable = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nothing answers here')
   }
-  const services = { catalog: away, repositoryDriver: away }
+  const services = { catalog: unreachable, repositoryDriver: unreachable }
   const server = await createWebServer({
     state,
     config: { ...config, access: { ...config.access, tokensFile } },
     services,
-    client: client ?? away,
+    client: client ?? unreachable,
   })
   return {
     server,

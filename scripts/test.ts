@@ -12,8 +12,8 @@ import { terminate } from '../src/process/terminate.ts'
 import { bundleWorkflows } from '../workers/workflows.ts'
 import { checkSources } from './testing/checks.ts'
 import { openTestFolder, type TestFolder } from './testing/folder.ts'
-import { markOf, stopLeftovers } from './testing/leftovers.ts'
-import { type Counts, countsOf } from './testing/report.ts'
+import { runMarkerEnv, stopLeftovers } from './testing/leftovers.ts'
+import { type TestCounts, readTestCounts } from './testing/report.ts'
 import { ensureForFastTests, ensureForSlowTests } from './toolbox/ensure.ts'
 import { ensureMoto } from './toolbox/moto.ts'
 import { TEMPLATES_VARIABLE } from './toolbox/postgres-template.ts'
@@ -55,13 +55,13 @@ try {
 }
 
 /** Runs vitest with its own temporary directory. Files or processes that the tests leave behind count as one failure. */
-async function runTests(args: readonly string[]): Promise<Counts> {
+async function runTests(args: readonly string[]): Promise<TestCounts> {
   const folder = await openTestFolder()
   try {
     // Bundle once here, to save several seconds in every test file and worker that needs the workflows.
     await writeFile(folder.workflows, await bundleWorkflows(stop.signal))
     const reporters = ['--reporter=default', '--reporter=json', `--outputFile.json=${folder.report}`, `--reporter=${SLOWEST}`]
-    const exitCode = await vitest(environmentOf(folder), [...reporters, ...args])
+    const exitCode = await runVitest(buildTestEnvironment(folder), [...reporters, ...args])
     // A server may still be shutting down after its test. After Ctrl-C the tests have not stopped their servers, so a long wait is
     // pointless.
     const left = [
@@ -69,7 +69,7 @@ async function runTests(args: readonly string[]): Promise<Counts> {
       ...(await readdir(folder.tests)).map((name) => `${name} was left in the temporary folder`),
     ]
     stop.signal.throwIfAborted()
-    const counts = countsOf(folder.report, exitCode)
+    const counts = readTestCounts(folder.report, exitCode)
     if (left.length === 0) return counts
     say(`FAIL the tests leave something behind\n${left.join('\n')}`)
     return { ...counts, failed: counts.failed + 1 }
@@ -78,18 +78,18 @@ async function runTests(args: readonly string[]): Promise<Counts> {
   }
 }
 
-function environmentOf({ tests, workflows, compiled, templates }: TestFolder): Record<string, string> {
+function buildTestEnvironment({ tests, workflows, compiled, templates }: TestFolder): Record<string, string> {
   // The compile cache matters because each CLI command in a test is a new Node process that spends half of its time compiling.
   return {
     TMPDIR: tests,
     HOLDFAST_WORKFLOW_BUNDLE: workflows,
     NODE_COMPILE_CACHE: compiled,
     [TEMPLATES_VARIABLE]: templates,
-    ...markOf(tests),
+    ...runMarkerEnv(tests),
   }
 }
 
-async function vitest(env: Record<string, string>, args: readonly string[]): Promise<number | null> {
+async function runVitest(env: Record<string, string>, args: readonly string[]): Promise<number | null> {
   stop.signal.throwIfAborted()
   const program = join(ROOT, 'node_modules', 'vitest', 'vitest.mjs')
   const launched = launch({ program: process.execPath, args: [program, 'run', ...args], cwd: ROOT, env }, ['ignore', 'inherit', 'inherit'])

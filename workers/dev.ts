@@ -9,17 +9,17 @@ import { loadConfig } from '../src/config/load.ts'
 import type { Config } from '../src/config/schema.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { type Daemon, startDaemon } from '../src/process/daemon.ts'
-import { programOf } from '../src/process/find.ts'
+import { requireProgram } from '../src/process/find.ts'
 import { until } from '../src/process/wait.ts'
 import { connectClient } from '../src/temporal/connection.ts'
 import { registerSearchAttributes } from '../src/temporal/search-attributes.ts'
-import { PAGE_PORT } from '../src/web/port.ts'
-import { type Served, startPage } from '../src/web/serve.ts'
+import { DEFAULT_WEB_PORT } from '../src/web/port.ts'
+import { type RunningWebServer, startWebServer } from '../src/web/serve.ts'
 import { installRuntime } from './runtime.ts'
 import { openServices } from './services.ts'
 import { parseRoles, startWorker } from './worker.ts'
 
-const START_MS = 60_000
+const STARTUP_TIMEOUT_MS = 60_000
 
 /**
  * Runs until SIGINT or SIGTERM, then stops the page, the worker and finally the server.
@@ -36,22 +36,22 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
   const logFile = join(folder, 'temporal.log')
   let server: Daemon | undefined
   try {
-    const place = await placeOf(config, uiPort)
-    server = await startDaemon(serverCommand({ ...place, dbFile, namespace: config.temporal.namespace }), { logFile })
-    if (!(await serves(config, server, logFile, stopping.signal))) return
-    const roles = allRoles(config)
+    const endpoint = await resolveServerAddress(config, uiPort)
+    server = await startDaemon(serverCommand({ ...endpoint, dbFile, namespace: config.temporal.namespace }), { logFile })
+    if (!(await waitUntilServerReady(config, server, logFile, stopping.signal))) return
+    const roles = listAllRoles(config)
     installRuntime()
     const worker = await startWorker(config, parseRoles(roles))
     try {
-      const uiUrl = `http://${place.ip}:${place.uiPort}`
+      const uiUrl = `http://${endpoint.ip}:${endpoint.uiPort}`
       const page = await openPage({ ...config, temporal: { ui: uiUrl, ...config.temporal } })
       onReady({ address, uiUrl, pageUrl: page.url, canAct: page.canAct, roles })
-      await Promise.race([stopped(stopping.signal), worker.ended, server.exited])
+      await Promise.race([waitForAbort(stopping.signal), worker.ended, server.exited])
       await page.stop()
     } finally {
       await worker.stop()
     }
-    if (!stopping.signal.aborted) throw ended(address, await tail(logFile))
+    if (!stopping.signal.aborted) throw serverStoppedError(address, await readLogTail(logFile))
   } finally {
     for (const signal of ['SIGINT', 'SIGTERM'] as const) process.off(signal, stop)
     await server?.stop()
@@ -60,10 +60,10 @@ export async function dev({ configFile, dbFile, uiPort, onReady }: DevOptions): 
 }
 
 /** Starts the page on the default port, or on a free port if the default is in use. */
-async function openPage(config: Config): Promise<Served> {
+async function openPage(config: Config): Promise<RunningWebServer> {
   const services = openServices(config)
-  const page = await startPage({ services, config, port: PAGE_PORT }).catch((error: unknown) => {
-    if (error instanceof HoldfastError && error.code === 'BUSY') return startPage({ services, config, port: 0 })
+  const page = await startWebServer({ services, config, port: DEFAULT_WEB_PORT }).catch((error: unknown) => {
+    if (error instanceof HoldfastError && error.code === 'BUSY') return startWebServer({ services, config, port: 0 })
     throw error
   })
   return {
@@ -76,7 +76,7 @@ async function openPage(config: Config): Promise<Served> {
 }
 
 /** Returns the address for the dev server. The configured address must be on the loopback interface and not in use. */
-async function placeOf(config: Config, uiPort: number | undefined): Promise<{ ip: string; port: number; uiPort: number }> {
+async function resolveServerAddress(config: Config, uiPort: number | undefined): Promise<{ ip: string; port: number; uiPort: number }> {
   const { address } = config.temporal
   const found = /^(127\.[\d.]+|localhost|\[::1\]):(\d+)$/.exec(address)
   if (!found) {
@@ -88,7 +88,7 @@ async function placeOf(config: Config, uiPort: number | undefined): Promise<{ ip
   }
   const ip = found[1] === 'localhost' ? '127.0.0.1' : (found[1] ?? '').replace(/[[\]]/g, '')
   const port = Number(found[2])
-  if (await listens(ip, port)) {
+  if (await isPortInUse(ip, port)) {
     throw new HoldfastError('BUSY', `Cannot start Temporal: another program uses the address ${address}`, {
       object: address,
       next: 'if it is a Temporal server, start holdfast worker instead; if not, change temporal.address in holdfast.yaml',
@@ -97,7 +97,7 @@ async function placeOf(config: Config, uiPort: number | undefined): Promise<{ ip
   return { ip, port, uiPort: uiPort ?? (port < 64_000 ? port + 1000 : port - 1000) }
 }
 
-function listens(host: string, port: number): Promise<boolean> {
+function isPortInUse(host: string, port: number): Promise<boolean> {
   return new Promise((resolve) => {
     const socket = connect({ host, port })
     const answer = (open: boolean) => {
@@ -108,30 +108,30 @@ function listens(host: string, port: number): Promise<boolean> {
   })
 }
 
-function serverCommand(place: { ip: string; port: number; uiPort: number; dbFile: string | undefined; namespace: string }) {
+function serverCommand(endpoint: { ip: string; port: number; uiPort: number; dbFile: string | undefined; namespace: string }) {
   const args = [
     'server',
     'start-dev',
     '--ip',
-    place.ip,
+    endpoint.ip,
     '--port',
-    String(place.port),
+    String(endpoint.port),
     '--ui-port',
-    String(place.uiPort),
+    String(endpoint.uiPort),
     '--log-level',
     'error',
   ]
-  if (place.dbFile) args.push('--db-filename', place.dbFile)
-  if (place.namespace !== 'default') args.push('--namespace', place.namespace)
-  return { program: temporalProgram(), args }
+  if (endpoint.dbFile) args.push('--db-filename', endpoint.dbFile)
+  if (endpoint.namespace !== 'default') args.push('--namespace', endpoint.namespace)
+  return { program: findTemporalProgram(), args }
 }
 
 /** Finds the `temporal` program on PATH or in the toolbox cache. */
-function temporalProgram(): string {
+function findTemporalProgram(): string {
   const cached = join(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'), 'bin', 'temporal')
   for (const program of ['temporal', cached]) {
     try {
-      return programOf({ program })
+      return requireProgram({ program })
     } catch {}
   }
   throw new HoldfastError('TOOL_MISSING', `Cannot start Temporal: the program is neither on PATH nor at ${cached}`, {
@@ -141,13 +141,13 @@ function temporalProgram(): string {
 }
 
 /** Waits until the server is ready and registers the search attributes. Returns false if `signal` aborts first. */
-async function serves(config: Config, server: Daemon, logFile: string, signal: AbortSignal): Promise<boolean> {
-  let gone = false
+async function waitUntilServerReady(config: Config, server: Daemon, logFile: string, signal: AbortSignal): Promise<boolean> {
+  let hasExited = false
   void server.exited.then(() => {
-    gone = true
+    hasExited = true
   })
   const ready = async () => {
-    if (gone) throw ended(config.temporal.address, await tail(logFile))
+    if (hasExited) throw serverStoppedError(config.temporal.address, await readLogTail(logFile))
     const client = await connectClient(config.temporal).catch(() => undefined)
     if (!client) return false
     try {
@@ -160,14 +160,14 @@ async function serves(config: Config, server: Daemon, logFile: string, signal: A
       await client.connection.close()
     }
   }
-  return until(ready, { timeoutMs: START_MS, what: `Temporal on ${config.temporal.address}`, signal }).catch((error: unknown) => {
+  return until(ready, { timeoutMs: STARTUP_TIMEOUT_MS, what: `Temporal on ${config.temporal.address}`, signal }).catch((error: unknown) => {
     if (signal.aborted) return false
     throw error
   })
 }
 
 /** Returns all roles that the configuration needs, in the format of `--roles`. */
-function allRoles({ sources, failoverGroups }: Config): string {
+function listAllRoles({ sources, failoverGroups }: Config): string {
   const hosts = [
     ...Object.values(sources).flatMap(({ host }) => host ?? []),
     ...Object.values(failoverGroups).flatMap(({ sites }) => Object.values(sites).map(({ host }) => host)),
@@ -176,14 +176,14 @@ function allRoles({ sources, failoverGroups }: Config): string {
 }
 
 /** Also resolves if the signal arrived while the worker or the page was starting. */
-const stopped = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
+const waitForAbort = (signal: AbortSignal) => (signal.aborted ? Promise.resolve() : once(signal, 'abort'))
 
-const ended = (address: string, said: string) =>
-  new HoldfastError('TEMPORAL_UNREACHABLE', `The Temporal server at ${address} stopped: ${said || 'it printed no reason'}`, {
+const serverStoppedError = (address: string, output: string) =>
+  new HoldfastError('TEMPORAL_UNREACHABLE', `The Temporal server at ${address} stopped: ${output || 'it printed no reason'}`, {
     object: address,
     next: 'if a port is in use, choose another: holdfast dev --ui-port <port>',
   })
 
-async function tail(file: string): Promise<string> {
+async function readLogTail(file: string): Promise<string> {
   return (await readFile(file, 'utf8').catch(() => '')).trim().split('\n').slice(-5).join(' | ')
 }

@@ -1,20 +1,20 @@
 #!/usr/bin/env -S node --max-semi-space-size=2
 /** The `holdfast` executable: connects the command line to workers and services, and sets the exit code. */
-import type { Wiring } from '../src/cli/context.ts'
-import { commandOf, troubleFrom, WAL_COMMANDS } from '../src/cli/words.ts'
+import type { CliWiring } from '../src/cli/context.ts'
+import { findCommandName, getExitCodeOffset, WAL_COMMANDS } from '../src/cli/words.ts'
 
 const args = process.argv.slice(2)
-const command = commandOf(args) ?? ''
-const trouble = troubleFrom(command)
-if (trouble > 0) {
+const command = findCommandName(args) ?? ''
+const errorExitCode = getExitCodeOffset(command)
+if (errorExitCode > 0) {
   // Node exits with 1 on an uncaught error, such as a broken installation. For this command, 1 is a regular result.
   process.on('uncaughtException', (error) => {
     process.stderr.write(`${error.stack}\n`)
-    process.exit(trouble + 1)
+    process.exit(errorExitCode + 1)
   })
 }
 // Imports are dynamic from here on, so that the handler above also covers missing modules.
-;(await import('../src/process/compile-cache.ts')).keepCompiled()
+;(await import('../src/process/compile-cache.ts')).setUpCompileCache()
 // A reader that closes the pipe early, such as `head`, is not an error.
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)
@@ -22,7 +22,7 @@ process.stdout.on('error', (error: NodeJS.ErrnoException) => {
 })
 
 // Loaded lazily, because the worker's libraries and the Temporal client take longer to load than most commands take to run.
-const wiring: Wiring = {
+const wiring: CliWiring = {
   openServices: async (config) => (await import('./services.ts')).openServices(config),
   serve: async (options) => (await import('./serve.ts')).serve(options),
   dev: async (options) => (await import('./dev.ts')).dev(options),

@@ -2,7 +2,7 @@
 import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { logger } from '../src/observability/logs.ts'
 
-const LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const
+const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const
 
 /**
  * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL. Call it before the
@@ -10,5 +10,5 @@ const LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERR
  */
 export function installRuntime(): void {
   const log = logger('temporal')
-  Runtime.install({ logger: new DefaultLogger('INFO', ({ level, message, meta }) => log[LEVELS[level]]({ ...meta }, message)) })
+  Runtime.install({ logger: new DefaultLogger('INFO', ({ level, message, meta }) => log[SDK_LOG_LEVELS[level]]({ ...meta }, message)) })
 }

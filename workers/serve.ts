@@ -1,5 +1,5 @@
 /** Implements `holdfast worker`. */
-import type { ServeOptions } from '../src/cli/context.ts'
+import type { WorkerCommandOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import { logger } from '../src/observability/logs.ts'
 import { installRuntime } from './runtime.ts'
@@ -8,7 +8,7 @@ import { parseRoles, startWorker } from './worker.ts'
 const log = logger('worker')
 
 /** Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. */
-export async function serve({ configFile, roles, onReady }: ServeOptions): Promise<void> {
+export async function serve({ configFile, roles, onReady }: WorkerCommandOptions): Promise<void> {
   const config = await loadConfig(configFile)
   installRuntime()
   const worker = await startWorker(config, parseRoles(roles))

@@ -15,7 +15,7 @@ export interface Tracing {
 }
 
 /** Not traced, because they run every minute or stay open as long as a lock is in use. */
-const UNTRACED = new Set(['notify', 'resourceLock'])
+const UNTRACED_WORKFLOWS = new Set(['notify', 'resourceLock'])
 
 /** Returns true if the environment enables tracing. */
 export const isTraced = (env: NodeJS.ProcessEnv = process.env): boolean =>
@@ -36,8 +36,8 @@ export async function openTracing(): Promise<Tracing | undefined> {
       import('@opentelemetry/sdk-trace-base'),
     ])
   const log = logger('tracing')
-  const say = (message: string) => log.warn(message)
-  diag.setLogger({ error: say, warn: say, info: say, debug: say, verbose: say }, DiagLogLevel.WARN)
+  const warn = (message: string) => log.warn(message)
+  diag.setLogger({ error: warn, warn, info: warn, debug: warn, verbose: warn }, DiagLogLevel.WARN)
   const resource = new Resource({ 'service.name': 'holdfast', 'service.version': VERSION }).merge(envDetectorSync.detect())
   const spans = new sdk.BatchSpanProcessor(new OTLPTraceExporter())
   const provider = new sdk.BasicTracerProvider({ resource, spanProcessors: [spans] })
@@ -51,18 +51,18 @@ export async function openTracing(): Promise<Tracing | undefined> {
         export: {
           fn({ workflowType, workflowId, runId }, found) {
             // Passes only the ids, so that other workflow data, such as the last result, stays out of traces.
-            if (!UNTRACED.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, found)
+            if (!UNTRACED_WORKFLOWS.has(workflowType)) exporter.export.fn({ workflowType, workflowId, runId } as never, found)
           },
         },
       },
     },
     activity: [
       (context) =>
-        UNTRACED.has(context.info.workflowType ?? '')
+        UNTRACED_WORKFLOWS.has(context.info.workflowType ?? '')
           ? {}
           : { inbound: new temporal.OpenTelemetryActivityInboundInterceptor(context, { tracer }) },
     ],
     // An unreachable collector must not fail the worker's shutdown.
-    close: () => spans.shutdown().catch((error: unknown) => say(messageOf(error))),
+    close: () => spans.shutdown().catch((error: unknown) => warn(messageOf(error))),
   }
 }

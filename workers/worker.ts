@@ -1,33 +1,33 @@
 /** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
 import { Client } from '@temporalio/client'
 import { NativeConnection, Worker, type WorkerOptions } from '@temporalio/worker'
-import { createAdoptActivities } from '../activities/adopt.ts'
+import { createImportActivities } from '../activities/adopt.ts'
 import { createApplicationActivities } from '../activities/applications.ts'
 import { createBackupActivities } from '../activities/backup.ts'
-import { createCopyActivities } from '../activities/copies.ts'
+import { createReplicationActivities } from '../activities/copies.ts'
 import { ErrorInterceptor } from '../activities/errors.ts'
 import { HeartbeatInterceptor } from '../activities/heartbeat.ts'
-import { createEvidenceActivities } from '../activities/evidence.ts'
+import { createAuditActivities } from '../activities/evidence.ts'
 import { createHostActivities } from '../activities/host.ts'
 import { createKeyActivities } from '../activities/keys.ts'
 import { createLockActivities } from '../activities/lock.ts'
-import { LongStepInterceptor } from '../activities/long-steps.ts'
+import { ConcurrencyLimitInterceptor } from '../activities/long-steps.ts'
 import { createMigrateActivities } from '../activities/migrate.ts'
 import { createNotifyActivities } from '../activities/notify.ts'
-import { createPairActivities } from '../activities/pair.ts'
-import { createProofActivities } from '../activities/proof.ts'
+import { createFailoverActivities } from '../activities/pair.ts'
+import { createVerifyActivities } from '../activities/proof.ts'
 import { createCopyBackActivities } from '../activities/copy-back.ts'
-import { createRecoverActivities } from '../activities/recover.ts'
+import { createPitrActivities } from '../activities/recover.ts'
 import { createRestoreActivities } from '../activities/restore.ts'
 import { createRetentionActivities } from '../activities/retention.ts'
 import { createSetActivities } from '../activities/sets.ts'
-import { StragglerInterceptor } from '../activities/straggler.ts'
+import { StaleAttemptInterceptor } from '../activities/straggler.ts'
 import { WatchdogInterceptor } from '../activities/watchdog.ts'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../src/contract/vocabulary.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { createTurns, type Turns } from '../src/pipeline/turns.ts'
-import { connectionSettings, unreachable } from '../src/temporal/connection.ts'
+import { createSemaphore, type Semaphore } from '../src/pipeline/turns.ts'
+import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
 import { createServices } from './services.ts'
 import { isTraced, openTracing, type Tracing } from './tracing.ts'
 import { bundleWorkflows } from './workflows.ts'
@@ -45,12 +45,12 @@ export interface RunningWorker {
 }
 
 /** Effectively unlimited. Activities queue inside the worker instead, where they can report which runs they wait for. */
-const STEPS = 1_000
+const MAX_CONCURRENT_ACTIVITIES = 1_000
 /**
  * Concurrency limits of long activities per task queue, and the extra slots for restores. Each buffers about 4 parts of an object in
  * memory.
  */
-const LONG_STEPS = { data: 2, host: 4, restores: 2 }
+const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
 
 /**
  * Parses a list of roles such as `control,data,host:db1`.
@@ -78,7 +78,7 @@ export function parseRoles(text: string): WorkerRoles {
  */
 export async function startWorker(config: Config, roles: WorkerRoles): Promise<RunningWorker> {
   const connection = await NativeConnection.connect(connectionSettings(config.temporal.address)).catch((error: unknown) => {
-    throw unreachable(config.temporal.address, error)
+    throw temporalUnreachableError(config.temporal.address, error)
   })
   const client = new Client({ connection, namespace: config.temporal.namespace })
   const services = createServices(config, client)
@@ -91,28 +91,28 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     maxHeartbeatThrottleInterval: '2s',
     shutdownGraceTime: '5s',
     shutdownForceTime: '20s',
-    maxConcurrentActivityTaskExecutions: STEPS,
+    maxConcurrentActivityTaskExecutions: MAX_CONCURRENT_ACTIVITIES,
   } as const
   const interruptible = {
-    ...createAdoptActivities(services),
+    ...createImportActivities(services),
     ...createBackupActivities(services),
-    ...createCopyActivities(services),
-    ...createProofActivities(services),
+    ...createReplicationActivities(services),
+    ...createVerifyActivities(services),
     ...createRetentionActivities(services),
     ...createKeyActivities(services),
-    ...createRecoverActivities(services),
+    ...createPitrActivities(services),
     ...createRestoreActivities(services),
     ...createSetActivities(services),
   }
-  const evidence = createEvidenceActivities(services)
+  const evidence = createAuditActivities(services)
   // The watchdog does not interrupt activities that change a live system: commits, copy-backs, migrations, application control and
   // failovers.
   const watched = new Set(Object.keys({ ...interruptible, ...evidence }))
   watched.delete('swapIn' satisfies keyof typeof interruptible)
   const watchdog = new WatchdogInterceptor(config.sources, watched)
   // Few pollers, because each open poll of a suspended worker can receive a task that then has to time out.
-  const atOnce = (most: number) => ({
-    ...interceptors(tracing, watchdog, createTurns(most, LONG_STEPS.restores)),
+  const withConcurrencyLimit = (limit: number) => ({
+    ...interceptors(tracing, watchdog, createSemaphore(limit, LONG_ACTIVITY_LIMITS.restores)),
     maxConcurrentActivityTaskPolls: 2,
   })
   const data = {
@@ -125,7 +125,7 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
     ...data,
     ...createLockActivities(services),
     ...evidence,
-    ...createPairActivities(services),
+    ...createFailoverActivities(services),
     ...createNotifyActivities(services),
   }
   if (roles.control) {
@@ -136,15 +136,15 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
       ...(tracing && { sinks: tracing.sinks }),
       taskQueue: CONTROL_QUEUE,
       activities: control,
-      ...(await workflows()),
+      ...(await loadWorkflowBundle()),
       stickyQueueScheduleToStartTimeout: '1s',
     })
   }
-  if (roles.data) queues.push({ ...common, ...atOnce(LONG_STEPS.data), taskQueue: DATA_QUEUE, activities: data })
+  if (roles.data) queues.push({ ...common, ...withConcurrencyLimit(LONG_ACTIVITY_LIMITS.data), taskQueue: DATA_QUEUE, activities: data })
   for (const host of roles.hosts)
     queues.push({
       ...common,
-      ...atOnce(LONG_STEPS.host),
+      ...withConcurrencyLimit(LONG_ACTIVITY_LIMITS.host),
       taskQueue: hostQueue(host),
       activities: { ...data, ...createHostActivities(services) },
     })
@@ -171,24 +171,28 @@ export async function startWorker(config: Config, roles: WorkerRoles): Promise<R
   }
 }
 
-function interceptors(tracing: Tracing | undefined, watchdog: WatchdogInterceptor, turns?: Turns): Pick<WorkerOptions, 'interceptors'> {
+function interceptors(
+  tracing: Tracing | undefined,
+  watchdog: WatchdogInterceptor,
+  semaphore?: Semaphore,
+): Pick<WorkerOptions, 'interceptors'> {
   return {
     interceptors: {
       activity: [
         ...(tracing?.activity ?? []),
         () => ({ inbound: new HeartbeatInterceptor() }),
         () => ({ inbound: new ErrorInterceptor() }),
-        ...(turns ? [() => ({ inbound: new LongStepInterceptor(turns) })] : []),
+        ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),
         // The watchdog runs inside the concurrency limit, so waiting for a slot is not a stall, and an abandoned attempt frees its slot.
         () => ({ inbound: watchdog }),
-        () => ({ inbound: new StragglerInterceptor() }),
+        () => ({ inbound: new StaleAttemptInterceptor() }),
       ],
     },
   }
 }
 
 /** Uses the prebuilt bundle in HOLDFAST_WORKFLOW_BUNDLE unless tracing is enabled. Otherwise bundles the workflows, which takes seconds. */
-async function workflows(): Promise<Pick<WorkerOptions, 'workflowBundle'>> {
+async function loadWorkflowBundle(): Promise<Pick<WorkerOptions, 'workflowBundle'>> {
   const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
   return { workflowBundle: codePath ? { codePath } : { code: await bundleWorkflows() } }
 }

@@ -1,19 +1,19 @@
 /** The workflow that imports backups taken without Holdfast. */
 import { proxyActivities, workflowInfo } from '@temporalio/workflow'
-import type { AdoptActivities, Found } from '../activities/adopt.ts'
+import type { ImportActivities, ImportScan } from '../activities/adopt.ts'
 import type { BackupActivities } from '../activities/backup.ts'
-import type { AdoptInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
-import type { AdoptResult, ImportedBackup } from '../src/contract/results.ts'
+import type { ImportInput } from '../src/contract/inputs.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
+import type { ImportResult, ImportedBackup } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { cleanupOf, compensation, control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
-import { createSaga, undoing } from './lib/saga.ts'
-import { createView, type View } from './lib/view.ts'
+import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { createSaga, withRollback } from './lib/saga.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
 
-const light = proxyActivities<BackupActivities>(control)
-const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
+const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(ROLLBACK_OPTIONS))
 
 /**
  * Imports existing backups as recovery points with their original timestamps. The originals are not changed. The outcome is degraded if
@@ -21,54 +21,57 @@ const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
  *
  * @throws BUSY if another run holds the source.
  */
-export async function adopt(given: AdoptInput): Promise<AdoptResult & Ended> {
+export async function adopt(given: ImportInput): Promise<ImportResult & RunCompletion> {
   const input = parseInput('adopt', given)
   const { source, requestedBy } = input
-  const view = createView({ source, kind: 'adopt' })
+  const view = createProgressReporter({ source, kind: 'adopt' })
   const lock = { work: 'backup', wait: false, what: `import into ${source}` } as const
-  return recorded(
+  return withAuditRecord(
     view,
     { workflow: 'adopt', source, requestedBy },
-    () => withLocks([`source/${source}`], lock, () => adoptAll(input, view)),
+    () => withLocks([`source/${source}`], lock, () => importBackups(input, view)),
     ({ more, brokenCount }) => (more + brokenCount > 0 ? 'degraded' : 'success'),
   )
 }
 
-async function adoptAll({ source, from, dryRun }: ReturnType<typeof parseInput<'adopt'>>, view: View): Promise<AdoptResult> {
+async function importBackups(
+  { source, from, dryRun }: ReturnType<typeof parseInput<'adopt'>>,
+  view: ProgressReporter,
+): Promise<ImportResult> {
   view.phase('look')
   view.step('look', 'running')
-  const { host } = await light.resolveSource({ source, repositoryOnly: true })
-  const heavy = proxyActivities<AdoptActivities>(dataOn(host, 'copy'))
+  const { host } = await controlActivities.resolveSource({ source, repositoryOnly: true })
+  const heavy = proxyActivities<ImportActivities>(dataOptions(host, 'copy'))
   const { backups, ...found } = await heavy.findBackups.executeWithOptions({ summary: from.join(', ') || source }, [{ source, from }])
   view.step('look', 'done', `${backups.length} to import, ${found.already} imported before, ${found.leftCount} skipped`)
-  const adopted: ImportedBackup[] = []
+  const imported: ImportedBackup[] = []
   if (!dryRun) view.phase('adopt')
   for (const backup of backups) {
     const { from: place, kind, createdAt, sizeBytes, warnings } = backup
-    const id = dryRun ? undefined : await adoptOne({ source, backup, heavy }, view)
-    adopted.push({ ...(id !== undefined && { id }), from: place, kind, createdAt, sizeBytes, warnings })
+    const id = dryRun ? undefined : await importBackup({ source, backup, heavy }, view)
+    imported.push({ ...(id !== undefined && { id }), from: place, kind, createdAt, sizeBytes, warnings })
   }
-  return { source, dryRun, adopted, ...found }
+  return { source, dryRun, adopted: imported, ...found }
 }
 
-interface Taking {
+interface ImportJob {
   source: string
-  backup: Found['backups'][number]
-  heavy: Pick<AdoptActivities, 'adoptBackup'>
+  backup: ImportScan['backups'][number]
+  heavy: Pick<ImportActivities, 'adoptBackup'>
 }
 
-async function adoptOne({ source, backup, heavy }: Taking, view: View): Promise<string> {
+async function importBackup({ source, backup, heavy }: ImportJob, view: ProgressReporter): Promise<string> {
   const { kind, createdAt, tags, description, schemaVersion } = backup
   const saga = createSaga((name) => view.step(name, 'undone'))
-  return undoing(saga, async () => {
-    const { id } = await light.reserveId({ source, kind, at: createdAt })
+  return withRollback(saga, async () => {
+    const { id } = await controlActivities.reserveId({ source, kind, at: createdAt })
     view.step(id, 'running', backup.from)
-    saga.undoBy('discard', () => undo.discard({ source, id }))
+    saga.undoBy('discard', () => cleanupActivities.discard({ source, id }))
     const { attempt, digest } = await heavy.adoptBackup({ source, id, backup })
-    await light.checksum({ source, id, attempt, digest })
+    await controlActivities.checksum({ source, id, attempt, digest })
     const { workflowId, runId } = workflowInfo()
-    const words = { tags, description, ...(schemaVersion !== undefined && { schemaVersion }) }
-    await light.publish({ source, id, kind, attempt, digest, workflowId, runId, ...words })
+    const metadata = { tags, description, ...(schemaVersion !== undefined && { schemaVersion }) }
+    await controlActivities.publish({ source, id, kind, attempt, digest, workflowId, runId, ...metadata })
     view.step(id, 'done', backup.from)
     return id
   })

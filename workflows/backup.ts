@@ -3,23 +3,23 @@ import { CancellationScope, isCancellation, proxyActivities, workflowInfo } from
 import { isDegrading } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { BackupInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
-import type { BackupResult, Pruned } from '../src/contract/results.ts'
-import type { Work } from '../src/contract/vocabulary.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
+import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
+import type { OperationKind } from '../src/contract/vocabulary.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { cleanupOf, compensation, control, dataOn, undoOn } from './lib/options.ts'
+import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/options.ts'
 import { listPruned } from './lib/pruned.ts'
-import { recorded, warnIfNotRecorded } from './lib/record.ts'
+import { withAuditRecord, warnIfNotRecorded } from './lib/record.ts'
 import { createSaga } from './lib/saga.ts'
-import { createView, type View } from './lib/view.ts'
-import { inWindow } from './lib/windows.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
+import { withinBackupWindow } from './lib/windows.ts'
 
-const light = proxyActivities<BackupActivities>(control)
-const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
+const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(ROLLBACK_OPTIONS))
 
 /**
  * Creates one recovery point. Failures after it is published make the outcome degraded instead of failing the run.
@@ -27,33 +27,33 @@ const undo = proxyActivities<BackupActivities>(cleanupOf(compensation))
  * @throws BUSY if another run holds the source.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
  */
-export async function backup(given: BackupInput): Promise<BackupResult & Ended> {
+export async function backup(given: BackupInput): Promise<BackupResult & RunCompletion> {
   const input = parseInput('backup', given)
-  const view = createView({ source: input.source, kind: input.kind })
+  const view = createProgressReporter({ source: input.source, kind: input.kind })
   const { source } = input
   const started = Date.now()
-  return recorded(
+  return withAuditRecord(
     view,
     { workflow: 'backup', source },
     async () => {
       const lock = { work: 'backup', wait: false, what: `backup of ${source}` } as const
-      const { result, autoVerify, copies } = await inWindow(source, view, () =>
-        withLocks([`source/${source}`], lock, () => take(input, view)),
+      const { result, autoVerify, copies } = await withinBackupWindow(source, view, () =>
+        withLocks([`source/${source}`], lock, () => createRecoveryPoint(input, view)),
       )
       // A safety backup is not verified automatically, because a restore is waiting for it.
       const verify = input.verify ?? (autoVerify && input.kind !== 'pre_restore' ? 'full' : undefined)
       // Restores and migrations do not wait for the replication of their backup either.
-      const then = {
+      const followUp = {
         source,
         kind: input.kind,
         verify,
         copies: input.kind === 'pre_restore' || input.kind === 'pre_migration' ? [] : copies,
       }
-      await follow(then, view, result)
+      await runFollowUpSteps(followUp, view, result)
       result.seconds = (Date.now() - started) / 1000
       return result
     },
-    outcomeOf,
+    getBackupOutcome,
   )
 }
 
@@ -61,57 +61,74 @@ export async function backup(given: BackupInput): Promise<BackupResult & Ended> 
  * Backups with a raised priority. Applications may be down during a backup before a restore or migration, and a new timeline has no base
  * backup yet.
  */
-const WAITED_FOR: Partial<Record<PointKind, Work>> = { pre_restore: 'restore', pre_migration: 'migrate', post_failover: 'restore' }
+const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
+  pre_restore: 'restore',
+  pre_migration: 'migrate',
+  post_failover: 'restore',
+}
 
-const outcomeOf = ({ warnings, omissions }: BackupResult) => (warnings.length > 0 || omissions?.some(isDegrading) ? 'degraded' : 'success')
+const getBackupOutcome = ({ warnings, omissions }: BackupResult) =>
+  warnings.length > 0 || omissions?.some(isDegrading) ? 'degraded' : 'success'
 
-async function take(
+async function createRecoveryPoint(
   input: ReturnType<typeof parseInput<'backup'>>,
-  view: View,
+  view: ProgressReporter,
 ): Promise<{ result: BackupResult; autoVerify: boolean; copies: string[] }> {
   const saga = createSaga((name) => view.step(name, 'undone'))
   const { source, kind } = input
   view.phase('capture')
   try {
-    const { host, driver, staged, autoVerify = false, copies = [] } = await light.resolveSource({ source })
-    const work = WAITED_FOR[kind] ?? 'backup'
-    const heavy = proxyActivities<BackupActivities>(dataOn(host, work))
-    const { id } = await light.reserveId.executeWithOptions({ summary: `${source} ${kind}` }, [
+    const { host, driver, staged, autoVerify = false, copies = [] } = await controlActivities.resolveSource({ source })
+    const work = PRIORITY_BY_KIND[kind] ?? 'backup'
+    const dataActivities = proxyActivities<BackupActivities>(dataOptions(host, work))
+    const { id } = await controlActivities.reserveId.executeWithOptions({ summary: `${source} ${kind}` }, [
       { source, kind, at: new Date(Date.now()).toISOString() },
     ])
     // Rollback runs in reverse order: `discard` first prevents publishing, and then the engine's backup is removed.
     if (host !== undefined)
       saga.undoBy('discardCapture', () =>
-        proxyActivities<BackupActivities>(cleanupOf(undoOn(host))).discardCapture.executeWithOptions({ summary: id }, [{ source, id }]),
+        proxyActivities<BackupActivities>(withCleanupDeadline(rollbackOptions(host))).discardCapture.executeWithOptions({ summary: id }, [
+          { source, id },
+        ]),
       )
-    saga.undoBy('discard', () => undo.discard.executeWithOptions({ summary: `remove the unfinished ${id}` }, [{ source, id }]))
-    const step = async <T>(name: string, act: () => Promise<T>, say?: (result: T) => string): Promise<T> => {
+    saga.undoBy('discard', () => cleanupActivities.discard.executeWithOptions({ summary: `remove the unfinished ${id}` }, [{ source, id }]))
+    const step = async <T>(name: string, act: () => Promise<T>, describe?: (result: T) => string): Promise<T> => {
       view.step(name, 'running')
       const result = await act()
-      view.step(name, 'done', say?.(result))
+      view.step(name, 'done', describe?.(result))
       return result
     }
-    const preflight = await step('preflight', () => heavy.preflight.executeWithOptions({ summary: source }, [{ source, kind }]))
+    const preflight = await step('preflight', () => dataActivities.preflight.executeWithOptions({ summary: source }, [{ source, kind }]))
     const { crowded, versions, notes = [] } = preflight
-    const uploaded = (c: Awaited<ReturnType<typeof heavy.dump>>) => `${c.storedBytes} bytes`
+    const uploaded = (c: Awaited<ReturnType<typeof dataActivities.dump>>) => `${c.storedBytes} bytes`
     const summary = `${driver} ${id}`
     const capture = async () => {
-      if (!staged) return step('dump', () => heavy.dump.executeWithOptions({ summary }, [{ source, id, kind, versions }]), uploaded)
+      if (!staged)
+        return step('dump', () => dataActivities.dump.executeWithOptions({ summary }, [{ source, id, kind, versions }]), uploaded)
       saga.undoBy('removeSnapshot', () =>
-        proxyActivities<BackupActivities>(cleanupOf(undoOn(host))).removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]),
+        proxyActivities<BackupActivities>(withCleanupDeadline(rollbackOptions(host))).removeSnapshot.executeWithOptions({ summary: id }, [
+          { source, id },
+        ]),
       )
-      const { snapshot } = await step('snapshot', () => heavy.snapshot.executeWithOptions({ summary }, [{ source, id, kind }]))
-      return step('upload', () => heavy.upload.executeWithOptions({ summary }, [{ source, id, kind, versions, snapshot }]), uploaded)
+      const { snapshot } = await step('snapshot', () => dataActivities.snapshot.executeWithOptions({ summary }, [{ source, id, kind }]))
+      return step(
+        'upload',
+        () => dataActivities.upload.executeWithOptions({ summary }, [{ source, id, kind, versions, snapshot }]),
+        uploaded,
+      )
     }
     const captured = await capture()
     await step(
       'checksum',
-      () => light.checksum.executeWithOptions({ summary: id }, [{ source, id, attempt: captured.attempt, digest: captured.digest }]),
+      () =>
+        controlActivities.checksum.executeWithOptions({ summary: id }, [
+          { source, id, attempt: captured.attempt, digest: captured.digest },
+        ]),
       (c) => `${c.objects} objects`,
     )
     const { workflowId, runId } = workflowInfo()
     const { shrink } = await step('publish', () =>
-      light.publish.executeWithOptions({ summary: id }, [
+      controlActivities.publish.executeWithOptions({ summary: id }, [
         { ...input, id, attempt: captured.attempt, digest: captured.digest, preflightWarnings: preflight.warnings, workflowId, runId },
       ]),
     )
@@ -119,7 +136,7 @@ async function take(
     if (shrink && kind !== 'pre_restore') warnings.push(shrinkWarning(source, shrink))
     if (staged) {
       try {
-        await step('removeSnapshot', () => heavy.removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]))
+        await step('removeSnapshot', () => dataActivities.removeSnapshot.executeWithOptions({ summary: id }, [{ source, id }]))
       } catch (error) {
         if (isCancellation(error)) throw error
         warnings.push(`Cannot remove the temporary files of ${id}: ${rootFailure(error).message}`)
@@ -135,9 +152,9 @@ async function take(
 }
 
 /** Verifies, replicates and prunes after publishing. Failures become warnings and never remove the recovery point. */
-async function follow(
+async function runFollowUpSteps(
   input: Pick<BackupInput, 'source' | 'kind' | 'verify'> & { copies: string[] },
-  view: View,
+  view: ProgressReporter,
   result: BackupResult,
 ): Promise<void> {
   if (input.verify) {
@@ -152,7 +169,7 @@ async function follow(
       result.warnings.push(`the verification failed: ${rootFailure(error).message}`)
     }
   }
-  for (const to of input.copies) await copyTo({ source: input.source, to }, view, result)
+  for (const to of input.copies) await replicateTo({ source: input.source, to }, view, result)
   // The restore that takes this backup holds the lock that retention needs.
   if (input.kind === 'pre_restore') return
   view.phase('retention')
@@ -167,12 +184,12 @@ async function follow(
   })
 }
 
-function addPruned(result: BackupResult, pruned: Pruned[]): void {
+function addPruned(result: BackupResult, pruned: PruneSummary[]): void {
   if (pruned.length > 0) result.pruned = [...(result.pruned ?? []), ...pruned]
 }
 
 /** Replicates to one repository. After a failure, the next replication run catches up. */
-async function copyTo({ source, to }: { source: string; to: string }, view: View, result: BackupResult): Promise<void> {
+async function replicateTo({ source, to }: { source: string; to: string }, view: ProgressReporter, result: BackupResult): Promise<void> {
   view.phase('copies')
   try {
     const { copies, warnings } = await runChild('copyPoints', `copies/${to}`, { source, to })

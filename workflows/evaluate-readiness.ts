@@ -1,21 +1,21 @@
 /** The workflow that checks whether a failover group is ready for a failover. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { PairActivities } from '../activities/pair.ts'
+import type { FailoverActivities } from '../activities/pair.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
-import { planFor } from './lib/look.ts'
-import { control } from './lib/options.ts'
-import { createView, reporting } from './lib/view.ts'
+import { probeAndPlan } from './lib/look.ts'
+import { CONTROL_OPTIONS } from './lib/options.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
 
-const { describeGroup } = proxyActivities<PairActivities>(control)
+const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 
 /** Builds the plan of a planned switchover without executing it. `ready` is true if all checks pass. */
 export async function evaluateReadiness(given: { group: string }): Promise<WorkflowResult<'evaluateReadiness'>> {
   const { group } = parseInput('evaluateReadiness', given)
-  const view = createView({ group, kind: 'readiness' })
-  return reporting(view, async () => {
+  const view = createProgressReporter({ group, kind: 'readiness' })
+  return withFailureOutcome(view, async () => {
     const { sites } = await describeGroup({ group })
-    const plan = await planFor(group, sites, 'planned')
+    const plan = await probeAndPlan(group, sites, 'planned')
     const ready = plan.findings.every((finding) => finding.ok)
     view.outcome(ready ? 'success' : 'degraded')
     return { ...plan, ready }

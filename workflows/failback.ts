@@ -1,51 +1,51 @@
 /** The workflow that returns a failover group to its configured primary site. */
 import { proxyActivities } from '@temporalio/workflow'
-import type { PairActivities } from '../activities/pair.ts'
-import type { FailbackReport, PairPlan } from '../src/contract/failover.ts'
+import type { FailoverActivities } from '../activities/pair.ts'
+import type { FailbackReport, FailoverPlan } from '../src/contract/failover.ts'
 import type { FailbackInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
 import type { BackupResult } from '../src/contract/results.ts'
-import { refuseUnready } from './failover.ts'
+import { requireReadyPlan } from './failover.ts'
 import { runChild } from './lib/child.ts'
 import { parseInput } from './lib/failure.ts'
-import { approvedPlan } from './lib/approval.ts'
+import { awaitApprovedPlan } from './lib/approval.ts'
 import { withLocks } from './lib/lock.ts'
-import { planFor } from './lib/look.ts'
-import { control } from './lib/options.ts'
-import { rebuildSide } from './lib/rebuild.ts'
-import { recorded } from './lib/record.ts'
-import { rejoin } from './lib/rejoin.ts'
-import { createSaga, undoing } from './lib/saga.ts'
-import { createSteering } from './lib/steering.ts'
+import { probeAndPlan } from './lib/look.ts'
+import { CONTROL_OPTIONS } from './lib/options.ts'
+import { rebuildSite } from './lib/rebuild.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { rejoinAsStandby } from './lib/rejoin.ts'
+import { createSaga, withRollback } from './lib/saga.ts'
+import { createOperatorControl } from './lib/steering.ts'
 import { createStepRunner } from './lib/steps.ts'
-import { createClock, switchOver } from './lib/switch-over.ts'
-import { createView } from './lib/view.ts'
+import { createPhaseTimer, switchOver } from './lib/switch-over.ts'
+import { createProgressReporter } from './lib/view.ts'
 
-const pair = proxyActivities<PairActivities>(control)
+const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 
 /**
  * Exports the writes that exist only on the old primary, and rebuilds that site as a standby by rewind or a new clone. Then runs a planned
  * switchover without data loss, makes the demoted site a standby, and takes a backup on the new timeline.
  */
-export async function failback(given: FailbackInput): Promise<FailbackReport & Ended> {
+export async function failback(given: FailbackInput): Promise<FailbackReport & RunCompletion> {
   const input = parseInput('failback', given)
   const { group, requestedBy } = input
-  const view = createView({ group, kind: 'failback' })
-  const steering = createSteering(view)
+  const view = createProgressReporter({ group, kind: 'failback' })
+  const steering = createOperatorControl(view)
   const saga = createSaga((name) => view.step(name, 'undone'))
   const guaranteesLost: string[] = []
   const run = createStepRunner(view, steering, guaranteesLost)
   const started = Date.now()
-  const goHome = async (sites: Record<string, string>, slot: string): Promise<FailbackReport> => {
-    const survey = await planFor(group, sites, 'failback')
-    const rebuilt = await rebuildSide(survey, { view, run })
+  const rebuildAndSwitch = async (sites: Record<string, string>, slot: string): Promise<FailbackReport> => {
+    const rebuildPlan = await probeAndPlan(group, sites, 'failback')
+    const rebuilt = await rebuildSite(rebuildPlan, { view, run })
     view.phase('readiness')
-    const ready = async (): Promise<PairPlan> => {
-      const plan = await planFor(group, sites, 'planned')
-      refuseUnready(plan, { mode: 'planned', acceptLoss: false })
+    const buildCheckedPlan = async (): Promise<FailoverPlan> => {
+      const plan = await probeAndPlan(group, sites, 'planned')
+      requireReadyPlan(plan, { mode: 'planned', acceptLoss: false })
       return plan
     }
-    const plan = await approvedPlan({ view, steering, first: await ready(), again: ready, requestedBy })
+    const plan = await awaitApprovedPlan({ view, steering, first: await buildCheckedPlan(), again: buildCheckedPlan, requestedBy })
     const result = await switchOver({
       plan,
       mode: 'planned',
@@ -55,9 +55,9 @@ export async function failback(given: FailbackInput): Promise<FailbackReport & E
       saga,
       run,
       lost: guaranteesLost,
-      clock: createClock(Date.now()),
+      clock: createPhaseTimer(Date.now()),
     })
-    const streaming = await rejoin({ plan, run, view })
+    const streaming = await rejoinAsStandby({ plan, run, view })
     return {
       group,
       from: plan.from,
@@ -71,27 +71,27 @@ export async function failback(given: FailbackInput): Promise<FailbackReport & E
       guaranteesLost,
     }
   }
-  return recorded(
+  return withAuditRecord(
     view,
     { workflow: 'failback', group, requestedBy },
     async () => {
-      const { source, sources, slot, sites } = await pair.describeGroup({ group })
-      const whole = await withLocks(
+      const { source, sources, slot, sites } = await failoverActivities.describeGroup({ group })
+      const report = await withLocks(
         [`group/${group}`, ...sources.map((name) => `source/${name}`)],
         { work: 'failover', wait: true, never: [`group/${group}`], together: true, what: `failback of ${group}`, view },
-        () => undoing(saga, () => goHome(sites, slot), 'FENCE_UNPROVEN'),
+        () => withRollback(saga, () => rebuildAndSwitch(sites, slot), 'FENCE_UNPROVEN'),
       )
       if (source) {
         view.phase('backup')
-        whole.backup = await run<BackupResult>({
+        report.backup = await run<BackupResult>({
           name: 'backup',
           lostWhenSkipped: 'the new primary has no backup yet',
           act: () => runChild('backup', 'backup', { source, kind: 'post_failover' }),
         }).then((taken) => taken?.id)
       }
-      whole.seconds = (Date.now() - started) / 1000
+      report.seconds = (Date.now() - started) / 1000
       view.phase('ended')
-      return whole
+      return report
     },
     ({ lost }) => (guaranteesLost.length > 0 || !lost.known ? 'degraded' : 'success'),
   )

@@ -4,109 +4,109 @@ import type { BackupActivities } from '../activities/backup.ts'
 import type { KeyActivities } from '../activities/keys.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
 import type { CheckKeysInput, RotateKeysInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
 import type { KeyCheck, RotationReport } from '../src/contract/results.ts'
 import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
 import { plural } from '../src/core/readable.ts'
-import { failure, parseInput, rootFailure } from './lib/failure.ts'
+import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
-import { type ArchivedPoint, awaitReadable } from './lib/thaw.ts'
-import { createView, type View } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { type ArchivedPoint, retrievePoints } from './lib/thaw.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
 
-const { listSources } = proxyActivities<RetentionActivities>(control)
-const { resolveSource } = proxyActivities<BackupActivities>(control)
+const { listSources } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
+const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 
 /**
  * Makes the recovery points of one or all sources readable for the current recipients. With `thaw`, first retrieves archived recovery
  * points if necessary.
  */
-export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: RotationReport[] } & Ended> {
+export async function rotateKeys(given: RotateKeysInput): Promise<{ sources: RotationReport[] } & RunCompletion> {
   const { source, dryRun, thaw } = parseInput('rotateKeys', given)
-  const view = createView({ ...(source && { source }), kind: 'keys' })
-  const frozen: ArchivedPoint[] = []
-  const rotate = async (name: string, asks: boolean) => {
-    const report = await rotateSource(name, { dryRun, ...(asks && { thaw: asks }) }, view)
-    frozen.push(...(report.frozen ?? []).map((point) => ({ source: name, ...point })))
+  const view = createProgressReporter({ ...(source && { source }), kind: 'keys' })
+  const toRetrieve: ArchivedPoint[] = []
+  const rotate = async (name: string, shouldRetrieve: boolean) => {
+    const report = await rotateSource(name, { dryRun, ...(shouldRetrieve && { thaw: shouldRetrieve }) }, view)
+    toRetrieve.push(...(report.frozen ?? []).map((point) => ({ source: name, ...point })))
     const { rotated, points } = report
     view.step(name, 'done', `${rotated} of ${points} ${dryRun ? 'would be rotated' : 'rotated'}`)
     return report
   }
-  return recorded(view, { workflow: 'rotateKeys', ...(source && { source }) }, async () => {
-    const first = await ofEach(view, await namesOf(source), (name) => rotate(name, thaw))
-    if (frozen.length === 0) return { sources: first }
-    await awaitReadable(view, frozen)
-    const later = await ofEach(view, [...new Set(frozen.map((point) => point.source))], (name) => rotate(name, false))
-    return { sources: first.map((report) => together(report, later)) }
+  return withAuditRecord(view, { workflow: 'rotateKeys', ...(source && { source }) }, async () => {
+    const first = await forEachSource(view, await resolveSourceNames(source), (name) => rotate(name, thaw))
+    if (toRetrieve.length === 0) return { sources: first }
+    await retrievePoints(view, toRetrieve)
+    const later = await forEachSource(view, [...new Set(toRetrieve.map((point) => point.source))], (name) => rotate(name, false))
+    return { sources: first.map((report) => mergeRotationReports(report, later)) }
   })
 }
 
-async function rotateSource(name: string, how: { dryRun: boolean; thaw?: boolean }, view: View): Promise<RotationReport> {
+async function rotateSource(name: string, options: { dryRun: boolean; thaw?: boolean }, view: ProgressReporter): Promise<RotationReport> {
   const report = await withLocks([`points/${name}`], { work: 'verify', wait: true, what: `keys of ${name}`, view }, async () => {
-    const { rotateKeys: rotate } = proxyActivities<KeyActivities>(await whereProofsRun(name))
-    return rotate.executeWithOptions({ summary: `keys of ${name}` }, [{ source: name, ...how }])
+    const { rotateKeys: rotate } = proxyActivities<KeyActivities>(await resolveKeyActivityOptions(name))
+    return rotate.executeWithOptions({ summary: `keys of ${name}` }, [{ source: name, ...options }])
   })
   const { problems } = report
   const [first] = problems
   if (!first) return report
   const where = first.repository === undefined ? '' : ` in ${first.repository}`
-  throw failure(
-    codeOf(first.code),
+  throw workflowFailure(
+    toErrorCode(first.code),
     `${name}: Cannot rotate the keys of ${plural(problems.length, 'recovery point')}, first ${first.id}${where}: ${first.message}`,
     { object: first.id, details: { report } },
   )
 }
 
 /** Merges the reports from before and after a retrieval. */
-function together({ frozen: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
+function mergeRotationReports({ frozen: _, ...first }: RotationReport, later: readonly RotationReport[]): RotationReport {
   const again = later.find(({ source }) => source === first.source)
   return again ? { ...again, rotated: first.rotated + again.rotated, ids: [...first.ids, ...again.ids] } : first
 }
 
 /** Checks that the oldest recovery point in each repository can still be decrypted, for one or all sources. */
-export async function checkKeys(given: CheckKeysInput): Promise<{ sources: KeyCheck[] } & Ended> {
+export async function checkKeys(given: CheckKeysInput): Promise<{ sources: KeyCheck[] } & RunCompletion> {
   const { source } = parseInput('checkKeys', given)
-  const view = createView({ ...(source && { source }), kind: 'keys' })
-  return recorded(view, { workflow: 'checkKeys', ...(source && { source }) }, async () => ({
-    sources: await ofEach(view, await namesOf(source), async (name) => {
+  const view = createProgressReporter({ ...(source && { source }), kind: 'keys' })
+  return withAuditRecord(view, { workflow: 'checkKeys', ...(source && { source }) }, async () => ({
+    sources: await forEachSource(view, await resolveSourceNames(source), async (name) => {
       const found = await withLocks(
         [`points/${name}`],
         { work: 'verify', wait: true, what: `check the keys of ${name}`, view },
         async () => {
-          const { checkKeys: check } = proxyActivities<KeyActivities>(await whereProofsRun(name))
+          const { checkKeys: check } = proxyActivities<KeyActivities>(await resolveKeyActivityOptions(name))
           return check.executeWithOptions({ summary: `oldest recovery point of ${name}` }, [{ source: name }])
         },
       )
-      const copies = (found.copies ?? []).map((one) => `${one.repository}: ${oldestOf(one)}`)
-      view.step(name, 'done', [oldestOf(found), ...copies].join('; '))
+      const copies = (found.copies ?? []).map((one) => `${one.repository}: ${describeKeyCheck(one)}`)
+      view.step(name, 'done', [describeKeyCheck(found), ...copies].join('; '))
       return found
     }),
   }))
 }
 
-function oldestOf({ point, archived }: Pick<KeyCheck, 'point' | 'archived'>): string {
+function describeKeyCheck({ point, archived }: Pick<KeyCheck, 'point' | 'archived'>): string {
   const opened =
     point === undefined ? (archived === undefined ? 'nothing encrypted' : 'nothing encrypted that can be read') : `${point} opens`
   return archived === undefined ? opened : `${opened}, ${archived} in an archive storage class`
 }
 
 /** Selects the task queue on which restores run, because its worker is the most likely to have an age identity. */
-async function whereProofsRun(source: string): Promise<ActivityOptions> {
+async function resolveKeyActivityOptions(source: string): Promise<ActivityOptions> {
   const { host } = await resolveSource({ source, repositoryOnly: true })
-  return dataOn(host, 'verify')
+  return dataOptions(host, 'verify')
 }
 
-const namesOf = async (source: string | undefined): Promise<string[]> => (source === undefined ? listSources() : [source])
+const resolveSourceNames = async (source: string | undefined): Promise<string[]> => (source === undefined ? listSources() : [source])
 
 /** Processes every source even if some fail, and throws the failures at the end. */
-async function ofEach<T>(view: View, names: readonly string[], look: (name: string) => Promise<T>): Promise<T[]> {
+async function forEachSource<T>(view: ProgressReporter, names: readonly string[], action: (name: string) => Promise<T>): Promise<T[]> {
   const found: T[] = []
   const failures: unknown[] = []
   for (const name of names) {
     view.step(name, 'running')
     try {
-      found.push(await look(name))
+      found.push(await action(name))
     } catch (error) {
       view.step(name, 'failed', rootFailure(error).message)
       if (isCancellation(error)) throw error
@@ -114,9 +114,10 @@ async function ofEach<T>(view: View, names: readonly string[], look: (name: stri
     }
   }
   const [first, ...others] = failures
-  if (others.length > 0) throw failure(codeOf(rootFailure(first).code), failures.map((one) => rootFailure(one).message).join('; '))
+  if (others.length > 0)
+    throw workflowFailure(toErrorCode(rootFailure(first).code), failures.map((one) => rootFailure(one).message).join('; '))
   if (first) throw first
   return found
 }
 
-const codeOf = (code: string): ErrorCode => (code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED')
+const toErrorCode = (code: string): ErrorCode => (code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED')

@@ -4,17 +4,17 @@ import { omissionWarnings } from '../src/core/omissions.ts'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { MigrateActivities } from '../activities/migrate.ts'
 import type { MigrateInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
 import type { BackupResult, MigrationResult } from '../src/contract/results.ts'
-import { restoreInPlace } from '../src/core/commands.ts'
+import { formatInPlaceCommand } from '../src/core/commands.ts'
 import { runChild } from './lib/child.ts'
-import { failure, parseInput, partsOf, rootFailure } from './lib/failure.ts'
+import { workflowFailure, parseInput, unwrapFailure, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
-import { createView, type View } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
 
-const { resolveSource } = proxyActivities<BackupActivities>(control)
+const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 
 /**
  * Takes a backup, then runs the migration and its check. If either fails, restores the backup in place.
@@ -23,36 +23,40 @@ const { resolveSource } = proxyActivities<BackupActivities>(control)
  * @throws MIGRATION_FAILED if the migration or its check fails. `details.restored` tells whether the rollback succeeded.
  * @throws PREEMPTED if a failover interrupts the migration. The source is not restored.
  */
-export async function migrate(given: MigrateInput): Promise<MigrationResult & Ended> {
+export async function migrate(given: MigrateInput): Promise<MigrationResult & RunCompletion> {
   const input = parseInput('migrate', given)
   const { source, run, schemaVersion, requestedBy } = input
-  const view = createView({ source, kind: 'migrate' })
-  const whole = CancellationScope.current()
+  const view = createProgressReporter({ source, kind: 'migrate' })
+  const workflowScope = CancellationScope.current()
   const what = `migration ${run} of ${source} to ${schemaVersion}`
-  return recorded(
+  return withAuditRecord(
     view,
     { workflow: 'migrate', source, requestedBy },
-    () => withLocks([`source/${source}`], { work: 'migrate', wait: false, what }, () => change(input, view, whole)),
+    () => withLocks([`source/${source}`], { work: 'migrate', wait: false, what }, () => migrateWithRollback(input, view, workflowScope)),
     ({ warnings }) => (warnings.length > 0 ? 'degraded' : 'success'),
   )
 }
 
-type Input = ReturnType<typeof parseInput<'migrate'>>
+type ParsedMigrateInput = ReturnType<typeof parseInput<'migrate'>>
 
-async function change(input: Input, view: View, whole: CancellationScope): Promise<MigrationResult> {
+async function migrateWithRollback(
+  input: ParsedMigrateInput,
+  view: ProgressReporter,
+  workflowScope: CancellationScope,
+): Promise<MigrationResult> {
   const { source, run, schemaVersion } = input
   const started = Date.now()
   const migration = { source, run, schemaVersion }
   const { host } = await resolveSource({ source })
-  const on = dataOn(host, 'migrate')
-  const heavy = proxyActivities<MigrateActivities>(on)
-  const once = proxyActivities<MigrateActivities>({ ...on, retry: { maximumAttempts: 1 } })
-  const twice = proxyActivities<MigrateActivities>({ ...on, retry: { maximumAttempts: 2 } })
+  const options = dataOptions(host, 'migrate')
+  const heavy = proxyActivities<MigrateActivities>(options)
+  const withoutRetry = proxyActivities<MigrateActivities>({ ...options, retry: { maximumAttempts: 1 } })
+  const withOneRetry = proxyActivities<MigrateActivities>({ ...options, retry: { maximumAttempts: 2 } })
   const { checked } = await heavy.planMigration.executeWithOptions({ summary: run }, [migration])
   view.phase('backup')
-  const point = await backUp(input)
+  const point = await takePreMigrationBackup(input)
   if (point.proof?.ok === false)
-    throw failure(
+    throw workflowFailure(
       'VERIFY_FAILED',
       `Cannot migrate ${source}: the verification of ${point.id} failed, so a failed migration could not be undone`,
       {
@@ -62,11 +66,11 @@ async function change(input: Input, view: View, whole: CancellationScope): Promi
   view.phase('migration')
   try {
     view.step('runMigration', 'running', run)
-    const { said } = await once.runMigration.executeWithOptions({ summary: run }, [migration])
+    const { said } = await withoutRetry.runMigration.executeWithOptions({ summary: run }, [migration])
     view.step('runMigration', 'done')
     if (checked) {
       view.step('checkMigration', 'running')
-      await twice.checkMigration.executeWithOptions({ summary: run }, [migration])
+      await withOneRetry.checkMigration.executeWithOptions({ summary: run }, [migration])
       view.step('checkMigration', 'done')
     }
     const { id: recoveryPoint, proof } = point
@@ -75,13 +79,13 @@ async function change(input: Input, view: View, whole: CancellationScope): Promi
   } catch (error) {
     view.step('migration', 'failed', rootFailure(error).message)
     // Only the lock's scope was cancelled, so a failover has preempted this run. The failover cannot wait for a restore.
-    if (isCancellation(error) && !whole.consideredCancelled) throw leftHalf(input, point.id)
-    await CancellationScope.nonCancellable(() => goBack(input, view, { id: point.id, heavy, error }))
-    throw isCancellation(error) ? error : failed(input, point.id, error)
+    if (isCancellation(error) && !workflowScope.consideredCancelled) throw preemptedError(input, point.id)
+    await CancellationScope.nonCancellable(() => rollBackMigration(input, view, { id: point.id, heavy, error }))
+    throw isCancellation(error) ? error : rolledBackError(input, point.id, error)
   }
 }
 
-function backUp({ source, schemaVersion, from, description }: Input): Promise<BackupResult> {
+function takePreMigrationBackup({ source, schemaVersion, from, description }: ParsedMigrateInput): Promise<BackupResult> {
   const about = description ?? `Pre-migration to v${schemaVersion}`
   return runChild('backup', 'backup', {
     source,
@@ -91,13 +95,17 @@ function backUp({ source, schemaVersion, from, description }: Input): Promise<Ba
   })
 }
 
-interface Back {
+interface RollbackContext {
   id: string
   heavy: Pick<MigrateActivities, 'endMigration' | 'liveFingerprint'>
   error: unknown
 }
 
-async function goBack({ source, requestedBy }: Input, view: View, { id, heavy, error }: Back): Promise<void> {
+async function rollBackMigration(
+  { source, requestedBy }: ParsedMigrateInput,
+  view: ProgressReporter,
+  { id, heavy, error }: RollbackContext,
+): Promise<void> {
   view.phase('restore')
   view.step('restore', 'running', id)
   try {
@@ -107,33 +115,42 @@ async function goBack({ source, requestedBy }: Input, view: View, { id, heavy, e
     const input = { source, recoveryPoint: id, target: 'live', confirm: fingerprint, requestedBy, safetyBackup: false } as const
     await runChild('restore', 'restore', input)
     view.step('restore', 'done', id)
-  } catch (second) {
-    view.step('restore', 'failed', rootFailure(second).message)
-    throw failure('MIGRATION_FAILED', `${causeOf(error)}. Restoring ${source} from ${id} FAILED, too: ${messageOf(second)}`, {
-      object: source,
-      next: byHand(source, id),
-      details: { recoveryPoint: id, restored: false },
-    })
+  } catch (restoreError) {
+    view.step('restore', 'failed', rootFailure(restoreError).message)
+    throw workflowFailure(
+      'MIGRATION_FAILED',
+      `${describeMigrationError(error)}. Restoring ${source} from ${id} FAILED, too: ${getBareMessage(restoreError)}`,
+      {
+        object: source,
+        next: manualRestoreCommand(source, id),
+        details: { recoveryPoint: id, restored: false },
+      },
+    )
   }
 }
 
 /** Returns the message without its next step, which does not apply to the combined failure. */
-const messageOf = (error: unknown): string => partsOf(error).message
-const causeOf = (error: unknown): string => `the migration failed: ${messageOf(error)}`
-const byHand = (source: string, id: string): string => restoreInPlace({ source, recoveryPoint: id, safetyBackup: false })
+const getBareMessage = (error: unknown): string => unwrapFailure(error).message
+const describeMigrationError = (error: unknown): string => `the migration failed: ${getBareMessage(error)}`
+const manualRestoreCommand = (source: string, id: string): string =>
+  formatInPlaceCommand({ source, recoveryPoint: id, safetyBackup: false })
 
-function failed({ source, run }: Input, id: string, error: unknown) {
-  return failure('MIGRATION_FAILED', `${causeOf(error)}. ${source} was restored from ${id}`, {
+function rolledBackError({ source, run }: ParsedMigrateInput, id: string, error: unknown) {
+  return workflowFailure('MIGRATION_FAILED', `${describeMigrationError(error)}. ${source} was restored from ${id}`, {
     object: run,
     next: 'read what the migration printed; the source is as it was before',
     details: { recoveryPoint: id, restored: true },
   })
 }
 
-function leftHalf({ source, run }: Input, id: string) {
-  return failure('PREEMPTED', `the migration ${run} of ${source} was stopped half-way by a failover, and ${source} was NOT restored`, {
-    object: source,
-    next: `run the migration again, or restore the backup: ${byHand(source, id)}`,
-    details: { recoveryPoint: id, restored: false },
-  })
+function preemptedError({ source, run }: ParsedMigrateInput, id: string) {
+  return workflowFailure(
+    'PREEMPTED',
+    `the migration ${run} of ${source} was stopped half-way by a failover, and ${source} was NOT restored`,
+    {
+      object: source,
+      next: `run the migration again, or restore the backup: ${manualRestoreCommand(source, id)}`,
+      details: { recoveryPoint: id, restored: false },
+    },
+  )
 }

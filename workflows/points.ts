@@ -3,16 +3,16 @@ import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
 import type { DeleteInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RetentionReport, WorkflowResult } from '../src/contract/results.ts'
-import { failure, parseInput } from './lib/failure.ts'
+import { workflowFailure, parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
-import { createView, reporting } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { createProgressReporter, withFailureOutcome } from './lib/view.ts'
 
-const { resolveSource } = proxyActivities<BackupActivities>(control)
-const light = proxyActivities<RetentionActivities>(control)
+const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+const controlActivities = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
 
 /**
  * Deletes one recovery point.
@@ -20,51 +20,55 @@ const light = proxyActivities<RetentionActivities>(control)
  * @throws CONFIRM_MISMATCH if `confirm` is not its id.
  * @throws POINT_PROTECTED if it is on hold, another recovery point depends on it, or it is the last verified one.
  */
-export async function deleteRecoveryPoint(given: DeleteInput): Promise<RetentionReport & Ended> {
+export async function deleteRecoveryPoint(given: DeleteInput): Promise<RetentionReport & RunCompletion> {
   const { source, recoveryPoint, repository, confirm, requestedBy } = parseInput('deleteRecoveryPoint', given)
   const place = repository === undefined ? {} : { repository }
-  const view = createView({ source, kind: 'delete' })
-  return recorded(
+  const view = createProgressReporter({ source, kind: 'delete' })
+  return withAuditRecord(
     view,
     { workflow: 'deleteRecoveryPoint', source, requestedBy },
     async () => {
       if (confirm !== recoveryPoint)
-        throw failure('CONFIRM_MISMATCH', `Cannot delete "${recoveryPoint}": it was confirmed as "${confirm}"`, {
+        throw workflowFailure('CONFIRM_MISMATCH', `Cannot delete "${recoveryPoint}": it was confirmed as "${confirm}"`, {
           object: recoveryPoint,
           next: `holdfast delete ${source} ${recoveryPoint} --confirm ${recoveryPoint}${repository === undefined ? '' : ` --repository ${repository}`}`,
           details: { fingerprint: recoveryPoint },
         })
       return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `delete ${recoveryPoint}` }, async () => {
-        const { label } = await light.mayDelete({ source, id: recoveryPoint, ...place })
+        const { label } = await controlActivities.mayDelete({ source, id: recoveryPoint, ...place })
         const { host } = await resolveSource({ source, repositoryOnly: true })
-        return proxyActivities<RetentionActivities>(dataOn(host, 'retention')).deletePoints.executeWithOptions({ summary: recoveryPoint }, [
-          {
-            source,
-            ...place,
-            keep: [],
-            delete: [{ id: recoveryPoint, reason: `requested by ${requestedBy}`, ...(label !== undefined && { label }) }],
-            locked: [],
-            held: [],
-          },
-        ])
+        return proxyActivities<RetentionActivities>(dataOptions(host, 'retention')).deletePoints.executeWithOptions(
+          { summary: recoveryPoint },
+          [
+            {
+              source,
+              ...place,
+              keep: [],
+              delete: [{ id: recoveryPoint, reason: `requested by ${requestedBy}`, ...(label !== undefined && { label }) }],
+              locked: [],
+              held: [],
+            },
+          ],
+        )
       })
     },
-    leftOutcome,
+    getDeletionOutcome,
   )
 }
 
 /** Degraded if the recovery point still exists because it turned out to be locked, held or needed. */
-const leftOutcome = ({ locked, held, needed }: RetentionReport) => (locked.length + held.length > 0 || needed ? 'degraded' : 'success')
+const getDeletionOutcome = ({ locked, held, needed }: RetentionReport) =>
+  locked.length + held.length > 0 || needed ? 'degraded' : 'success'
 
 /** Places or releases a hold, which protects a recovery point from deletion. With `acceptShrink`, accepts the shrink that caused a hold. */
 export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<'holdRecoveryPoint'>> {
   const { source, recoveryPoint, repository, acceptShrink, actor, reason, ...input } = parseInput('holdRecoveryPoint', given)
   const held = input.held && !acceptShrink
   const place = repository === undefined ? {} : { repository }
-  const view = createView({ source, kind: 'hold' })
-  return reporting(view, async () => {
+  const view = createProgressReporter({ source, kind: 'hold' })
+  return withFailureOutcome(view, async () => {
     await withLocks([`points/${source}`], { work: 'verify', wait: true, what: `hold ${recoveryPoint}`, view }, () =>
-      light.holdPoint({
+      controlActivities.holdPoint({
         source,
         id: recoveryPoint,
         ...place,
@@ -83,10 +87,10 @@ export async function holdRecoveryPoint(given: unknown): Promise<WorkflowResult<
 /** Archives the current WAL segment, which bounds the data loss of a mostly idle source. */
 export async function walSwitch(given: { source: string }): Promise<WorkflowResult<'walSwitch'>> {
   const { source } = parseInput('walSwitch', given)
-  const view = createView({ source, kind: 'wal-switch' })
-  return reporting(view, async () => {
+  const view = createProgressReporter({ source, kind: 'wal-switch' })
+  return withFailureOutcome(view, async () => {
     const { host } = await resolveSource({ source })
-    const result = await proxyActivities<BackupActivities>(dataOn(host, 'backup')).switchWal({ source })
+    const result = await proxyActivities<BackupActivities>(dataOptions(host, 'backup')).switchWal({ source })
     view.outcome('success')
     return result
   })

@@ -5,11 +5,11 @@ import type { RebuildInput } from '../src/contract/inputs.ts'
 import type { WorkflowResult } from '../src/contract/results.ts'
 import { parseInput } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { control, dataOn } from './lib/options.ts'
-import { recorded } from './lib/record.ts'
-import { createView } from './lib/view.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { createProgressReporter } from './lib/view.ts'
 
-const { placeProjection } = proxyActivities<ApplicationActivities>(control)
+const { placeProjection } = proxyActivities<ApplicationActivities>(CONTROL_OPTIONS)
 
 /**
  * Has the application that owns a projection rebuild it.
@@ -18,12 +18,12 @@ const { placeProjection } = proxyActivities<ApplicationActivities>(control)
  */
 export async function rebuildProjection(given: RebuildInput): Promise<WorkflowResult<'rebuildProjection'>> {
   const { projection, parameters, requestedBy } = parseInput('rebuildProjection', given)
-  const view = createView({ kind: 'rebuild' })
-  return recorded(view, { workflow: 'rebuildProjection', requestedBy }, () =>
+  const view = createProgressReporter({ kind: 'rebuild' })
+  return withAuditRecord(view, { workflow: 'rebuildProjection', requestedBy }, () =>
     withLocks([`projection/${projection}`], { work: 'restore', wait: false, what: `rebuild of ${projection}` }, async () => {
       view.phase('rebuild')
       const { host } = await placeProjection({ projection })
-      const { rebuildProjection: rebuild } = proxyActivities<ApplicationActivities>(dataOn(host, 'restore'))
+      const { rebuildProjection: rebuild } = proxyActivities<ApplicationActivities>(dataOptions(host, 'restore'))
       return rebuild.executeWithOptions({ summary: projection }, [{ projection, parameters }])
     }),
   )

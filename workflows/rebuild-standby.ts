@@ -1,39 +1,43 @@
 /** The workflow that rebuilds the standby site of a failover group. */
 import { isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { HostActivities } from '../activities/host.ts'
-import type { PairActivities } from '../activities/pair.ts'
-import type { PairPlan, StandbyReport } from '../src/contract/failover.ts'
+import type { FailoverActivities } from '../activities/pair.ts'
+import type { FailoverPlan, StandbyReport } from '../src/contract/failover.ts'
 import type { RebuildStandbyInput } from '../src/contract/inputs.ts'
-import type { Ended } from '../src/contract/messages.ts'
-import { failure, parseInput, rootFailure } from './lib/failure.ts'
-import { stepsOn } from './lib/hosts.ts'
+import type { RunCompletion } from '../src/contract/messages.ts'
+import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
+import { activitiesOnHost } from './lib/hosts.ts'
 import { withLocks } from './lib/lock.ts'
-import { planFor } from './lib/look.ts'
-import { control } from './lib/options.ts'
-import { NOTHING, rebuildSide, removeKept } from './lib/rebuild.ts'
-import { recorded } from './lib/record.ts'
-import { createSteering } from './lib/steering.ts'
-import { createStepRunner, plainSteps, type StepRunner } from './lib/steps.ts'
-import { createView, type View } from './lib/view.ts'
+import { probeAndPlan } from './lib/look.ts'
+import { CONTROL_OPTIONS } from './lib/options.ts'
+import { NO_LOST_WRITES, rebuildSite, removeOldData } from './lib/rebuild.ts'
+import { withAuditRecord } from './lib/record.ts'
+import { createOperatorControl } from './lib/steering.ts'
+import { createStepRunner, createUnattendedStepRunner, type StepRunner } from './lib/steps.ts'
+import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
 
-type Had = Awaited<ReturnType<HostActivities['lookAtRetired']>>['had']
-const HAD: Record<Had, string> = { nothing: 'new data', standby: 'a standby', own: 'data that may exist nowhere else' }
+type SiteDataKind = Awaited<ReturnType<HostActivities['lookAtRetired']>>['had']
+const DATA_KIND_LABELS: Record<SiteDataKind, string> = {
+  nothing: 'new data',
+  standby: 'a standby',
+  own: 'data that may exist nowhere else',
+}
 /** Time within which a standby that was merely stopped resumes streaming. */
-const BACK_MS = 30_000
+const RESTART_TIMEOUT_MS = 30_000
 
-const { describeGroup } = proxyActivities<PairActivities>(control)
+const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 
 /**
  * Makes the non-primary site a streaming standby, while the primary keeps serving clients. Use it after a restore in place, a lost disk,
  * missing WAL, or a failover to the configured primary site.
  */
-export async function rebuildStandby(given: RebuildStandbyInput): Promise<StandbyReport & Ended> {
+export async function rebuildStandby(given: RebuildStandbyInput): Promise<StandbyReport & RunCompletion> {
   const { group, requestedBy, streamed } = parseInput('rebuildStandby', given)
-  const view = createView({ group, kind: 'rebuildStandby' })
+  const view = createProgressReporter({ group, kind: 'rebuildStandby' })
   const lost: string[] = []
   // A child run never waits for an operator. Its parent reports the failure.
-  const run = workflowInfo().parent ? plainSteps(view) : createStepRunner(view, createSteering(view), lost)
-  return recorded(
+  const run = workflowInfo().parent ? createUnattendedStepRunner(view) : createStepRunner(view, createOperatorControl(view), lost)
+  return withAuditRecord(
     view,
     { workflow: 'rebuildStandby', group, requestedBy },
     async () => {
@@ -43,69 +47,72 @@ export async function rebuildStandby(given: RebuildStandbyInput): Promise<Standb
       const what = `rebuild of the standby of ${group}`
       return withLocks([resource], { work: 'rebuild', wait: false, what }, async () => {
         view.phase('readiness')
-        const survey = await planFor(group, sites, 'rebuild')
-        const rebuilt = await rebuild(survey, { view, run, streamed })
+        const plan = await probeAndPlan(group, sites, 'rebuild')
+        const rebuilt = await rebuildIfNeeded(plan, { view, run, streamed })
         view.phase('ended')
-        return { group, primary: survey.from, standby: survey.to, ...rebuilt, seconds: (Date.now() - started) / 1000 }
+        return { group, primary: plan.from, standby: plan.to, ...rebuilt, seconds: (Date.now() - started) / 1000 }
       })
     },
     ({ lost: writes }) => (lost.length > 0 || !writes.known ? 'degraded' : 'success'),
   )
 }
 
-type Rebuilt = Pick<StandbyReport, 'method' | 'methodReason' | 'lost' | 'kept'>
+type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lost' | 'kept'>
 
-interface How {
-  view: View
+interface RebuildStandbyOptions {
+  view: ProgressReporter
   run: StepRunner
   /** True if the site streamed until it was fenced, so all its data came from the primary. */
   streamed: boolean
 }
 
-async function rebuild(survey: PairPlan, { view, run, streamed }: How): Promise<Rebuilt> {
-  const { group, to: site, toHost, findings } = survey
+async function rebuildIfNeeded(plan: FailoverPlan, { view, run, streamed }: RebuildStandbyOptions): Promise<RebuildOutcome> {
+  const { group, to: site, toHost, findings } = plan
   const broken = findings.filter(({ ok }) => !ok)
-  if (broken.length === 0) return nothingToDo(survey, run)
-  const silent = broken.find(({ name }) => name === 'host answers')
-  if (silent)
-    throw failure('NOT_READY', `${group}: ${silent.detail}`, {
+  if (broken.length === 0) return finishWithoutRebuild(plan, run)
+  const unreachable = broken.find(({ name }) => name === 'host answers')
+  if (unreachable)
+    throw workflowFailure('NOT_READY', `${group}: ${unreachable.detail}`, {
       object: site,
       next: `start a worker there: holdfast worker --roles host:${toHost}`,
     })
   view.phase('fence')
-  await retire(survey, run)
-  if (streamed) return rebuildSide(survey, { view, run, worthless: true })
-  const had = await lookAt(survey, run)
-  if (had === 'standby' && (await comesBack(survey, view))) return nothingToDo(survey, run)
-  if (had === 'standby') await retire(survey, run)
-  return rebuildSide(survey, { view, run, worthless: had !== 'own' })
+  await fenceStandby(plan, run)
+  if (streamed) return rebuildSite(plan, { view, run, worthless: true })
+  const dataKind = await classifySiteData(plan, run)
+  if (dataKind === 'standby' && (await tryRestartStandby(plan, view))) return finishWithoutRebuild(plan, run)
+  if (dataKind === 'standby') await fenceStandby(plan, run)
+  return rebuildSite(plan, { view, run, worthless: dataKind !== 'own' })
 }
 
-const retire = ({ group, to: site, toHost, epoch }: PairPlan, run: StepRunner) =>
+const fenceStandby = ({ group, to: site, toHost, epoch }: FailoverPlan, run: StepRunner) =>
   run<void>({
     name: `fence ${site}`,
-    act: () => stepsOn(toHost).retireStandby.executeWithOptions({ summary: `${site}, epoch ${epoch}` }, [{ group, site, epoch }]),
+    act: () => activitiesOnHost(toHost).retireStandby.executeWithOptions({ summary: `${site}, epoch ${epoch}` }, [{ group, site, epoch }]),
   })
 
 /** Classifies the data of the fenced site. If an operator skips this step, assumes that the data exists nowhere else. */
-async function lookAt({ group, from: primary, to: site, toHost }: PairPlan, run: StepRunner): Promise<Had> {
-  const found = await run<{ had: Had }>({
+async function classifySiteData({ group, from: primary, to: site, toHost }: FailoverPlan, run: StepRunner): Promise<SiteDataKind> {
+  const found = await run<{ had: SiteDataKind }>({
     name: `check ${site}`,
     lostWhenSkipped: 'data that only this site has is exported if possible; otherwise its old data is kept',
-    act: () => stepsOn(toHost).lookAtRetired.executeWithOptions({ summary: site }, [{ group, site, primary }]),
-    say: ({ had }) => HAD[had],
+    act: () => activitiesOnHost(toHost).lookAtRetired.executeWithOptions({ summary: site }, [{ group, site, primary }]),
+    say: ({ had }) => DATA_KIND_LABELS[had],
   })
   return found?.had ?? 'own'
 }
 
 /** Starts the standby and returns true if it streams. This can save hours of copying. */
-async function comesBack({ group, from: primary, fromHost, to: site, toHost, epoch }: PairPlan, view: View): Promise<boolean> {
+async function tryRestartStandby(
+  { group, from: primary, fromHost, to: site, toHost, epoch }: FailoverPlan,
+  view: ProgressReporter,
+): Promise<boolean> {
   const step = `start ${site}`
   view.step(step, 'running')
   try {
-    await stepsOn(toHost).unfence.executeWithOptions({ summary: site }, [{ group, site, epoch }])
-    await stepsOn(fromHost, { close: '1m' }).awaitStreaming.executeWithOptions({ summary: site }, [
-      { group, site, primary, epoch, timeoutMs: BACK_MS },
+    await activitiesOnHost(toHost).unfence.executeWithOptions({ summary: site }, [{ group, site, epoch }])
+    await activitiesOnHost(fromHost, { close: '1m' }).awaitStreaming.executeWithOptions({ summary: site }, [
+      { group, site, primary, epoch, timeoutMs: RESTART_TIMEOUT_MS },
     ])
     view.step(step, 'done', 'it streams')
     return true
@@ -117,7 +124,7 @@ async function comesBack({ group, from: primary, fromHost, to: site, toHost, epo
 }
 
 /** Handles a healthy standby. Only deletes old data that an interrupted rebuild may have left. */
-async function nothingToDo(survey: PairPlan, run: StepRunner): Promise<Rebuilt> {
-  const kept = await removeKept(survey, run)
-  return { method: 'none', lost: NOTHING, ...(kept !== undefined && { kept }) }
+async function finishWithoutRebuild(plan: FailoverPlan, run: StepRunner): Promise<RebuildOutcome> {
+  const kept = await removeOldData(plan, run)
+  return { method: 'none', lost: NO_LOST_WRITES, ...(kept !== undefined && { kept }) }
 }

@@ -12,26 +12,26 @@ import {
 import type { LockActivities } from '../activities/lock.ts'
 import { acquireSignal, lockAnswerSignal, lockQuery, type LockRequest, preemptSignal, releaseSignal } from '../src/contract/messages.ts'
 import { PRIORITY } from '../src/contract/vocabulary.ts'
-import { control } from './lib/options.ts'
+import { CONTROL_OPTIONS } from './lib/options.ts'
 
 /** Retried without limit, because a failed lock workflow would let a second run acquire a held lock. */
-const { isRunOpen } = proxyActivities<LockActivities>({ ...control, retry: { initialInterval: '500ms', maximumInterval: '2s' } })
+const { isRunOpen } = proxyActivities<LockActivities>({ ...CONTROL_OPTIONS, retry: { initialInterval: '500ms', maximumInterval: '2s' } })
 /** Grace period of a preempted holder. Timer rounding and signal delivery take the other two seconds of the ten-second target. */
-const PREEMPT_MS = 8_000
+const PREEMPT_GRACE_MS = 8_000
 /**
  * Interval for checking that the holder still runs while others wait. It grows to limit the history size, and is capped because a failover
  * may be waiting.
  */
-const LOOK_MS = { first: 2_000, most: 10_000 }
+const HOLDER_POLL_MS = { first: 2_000, most: 10_000 }
 
-interface Holder extends LockRequest {
+interface LockHolder extends LockRequest {
   since: number
   preempted?: { by: string; at: number }
 }
 export interface LockState {
   resource: string
   granted: number
-  holder?: Holder
+  holder?: LockHolder
   waiting: LockRequest[]
 }
 
@@ -44,7 +44,7 @@ export async function resourceLock(given: LockState): Promise<void> {
   const inbox: LockRequest[] = []
   setHandler(acquireSignal, (request) => void inbox.push(request))
   setHandler(releaseSignal, ({ workflowId, runId }) => {
-    const same = (r: LockRequest) => sameRun(r, { workflowId, runId })
+    const same = (r: LockRequest) => isSameRun(r, { workflowId, runId })
     state.waiting = state.waiting.filter((r) => !same(r))
     const queued = inbox.findIndex(same)
     if (queued >= 0) inbox.splice(queued, 1)
@@ -52,7 +52,11 @@ export async function resourceLock(given: LockState): Promise<void> {
   })
   setHandler(
     lockQuery,
-    () => ({ resource: state.resource, ...(state.holder && { holder: shown(state.holder) }), waiting: state.waiting.map((r) => r.what) }),
+    () => ({
+      resource: state.resource,
+      ...(state.holder && { holder: describeHolder(state.holder) }),
+      waiting: state.waiting.map((r) => r.what),
+    }),
     { description: 'which run holds this lock' },
   )
 
@@ -74,18 +78,18 @@ export async function resourceLock(given: LockState): Promise<void> {
         () => false,
       )
 
-  let look = LOOK_MS.first
+  let pollMs = HOLDER_POLL_MS.first
   while (true) {
     const request = inbox.shift()
-    if (request) await admit(state, request, answer)
+    if (request) await handleRequest(state, request, answer)
     else if (!state.holder && state.waiting.length > 0) {
-      await grant(state, answer)
-      look = LOOK_MS.first
+      await grantToNext(state, answer)
+      pollMs = HOLDER_POLL_MS.first
     } else if (state.holder && state.waiting.length > 0) {
-      const deadline = state.holder.preempted ? Math.max(0, state.holder.preempted.at + PREEMPT_MS - Date.now()) : look
-      const changed = await condition(() => inbox.length > 0 || !state.holder, Math.max(1, Math.min(deadline, look)))
-      if (!changed && state.holder) await lookAfter(state)
-      look = Math.min(look * 2, LOOK_MS.most)
+      const deadline = state.holder.preempted ? Math.max(0, state.holder.preempted.at + PREEMPT_GRACE_MS - Date.now()) : pollMs
+      const changed = await condition(() => inbox.length > 0 || !state.holder, Math.max(1, Math.min(deadline, pollMs)))
+      if (!changed && state.holder) await releaseStaleHolder(state)
+      pollMs = Math.min(pollMs * 2, HOLDER_POLL_MS.most)
     } else if (state.holder) await condition(() => inbox.length > 0 || !state.holder)
     else return
     setCurrentDetails(
@@ -100,15 +104,15 @@ export async function resourceLock(given: LockState): Promise<void> {
   }
 }
 
-type Run = Pick<LockRequest, 'workflowId' | 'runId'>
-const sameRun = (one: Run, other: Run) => one.workflowId === other.workflowId && one.runId === other.runId
+type RunRef = Pick<LockRequest, 'workflowId' | 'runId'>
+const isSameRun = (one: RunRef, other: RunRef) => one.workflowId === other.workflowId && one.runId === other.runId
 
-type Answer = (to: LockRequest, granted: boolean) => Promise<boolean>
+type SendAnswer = (to: LockRequest, granted: boolean) => Promise<boolean>
 
-async function admit(state: LockState, request: LockRequest, answer: Answer): Promise<void> {
+async function handleRequest(state: LockState, request: LockRequest, answer: SendAnswer): Promise<void> {
   const { holder } = state
-  const mine = holder && (sameRun(holder, request) || (request.parent && sameRun(holder, request.parent)))
-  if (mine) return void (await answer(request, true))
+  const isReentrant = holder && (isSameRun(holder, request) || (request.parent && isSameRun(holder, request.parent)))
+  if (isReentrant) return void (await answer(request, true))
   if (holder && !(await isRunOpen({ workflowId: holder.workflowId, runId: holder.runId }))) state.holder = undefined
   const preempts = state.holder !== undefined && request.work === 'failover' && request.priority > state.holder.priority
   if (state.holder && !request.wait && !preempts) return void (await answer(request, false))
@@ -122,7 +126,7 @@ async function admit(state: LockState, request: LockRequest, answer: Answer): Pr
   }
 }
 
-async function grant(state: LockState, answer: Answer): Promise<void> {
+async function grantToNext(state: LockState, answer: SendAnswer): Promise<void> {
   const next = state.waiting.shift()
   if (!next) return
   state.granted += 1
@@ -131,16 +135,16 @@ async function grant(state: LockState, answer: Answer): Promise<void> {
 }
 
 /** Frees the lock if its holder has ended, or was preempted and has exceeded the grace period. */
-async function lookAfter(state: LockState): Promise<void> {
+async function releaseStaleHolder(state: LockState): Promise<void> {
   const { holder } = state
   if (!holder) return
-  const overdue = holder.preempted && Date.now() >= holder.preempted.at + PREEMPT_MS
+  const overdue = holder.preempted && Date.now() >= holder.preempted.at + PREEMPT_GRACE_MS
   if (overdue || !(await isRunOpen({ workflowId: holder.workflowId, runId: holder.runId }))) {
     if (state.holder === holder) state.holder = undefined
   }
 }
 
-function shown(holder: Holder) {
+function describeHolder(holder: LockHolder) {
   return {
     workflowId: holder.workflowId,
     what: holder.what,

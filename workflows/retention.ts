@@ -4,16 +4,16 @@ import type { BackupActivities } from '../activities/backup.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
 import type { RetentionInput } from '../src/contract/inputs.ts'
 import type { RetentionReport } from '../src/contract/results.ts'
-import { fellShort } from '../src/core/retention.ts'
-import { failure, parseInput, rootFailure } from './lib/failure.ts'
+import { isRetentionDegraded } from '../src/core/retention.ts'
+import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { logsOf, type Pruning, pruneLogs } from './lib/logs.ts'
-import { control, dataOn } from './lib/options.ts'
-import { record } from './lib/record.ts'
-import { createView, reporting, type View } from './lib/view.ts'
+import { describePrunedArchives, type PruneContext, pruneWalArchives } from './lib/logs.ts'
+import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
+import { writeAuditRecord } from './lib/record.ts'
+import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/view.ts'
 
-const { listSources, planRetention } = proxyActivities<RetentionActivities>(control)
-const { resolveSource } = proxyActivities<BackupActivities>(control)
+const { listSources, planRetention } = proxyActivities<RetentionActivities>(CONTROL_OPTIONS)
+const { resolveSource } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 
 /**
  * Applies the retention rules to one or all sources. Builds a plan first, and deletes no recovery point that the plan does not list.
@@ -21,19 +21,19 @@ const { resolveSource } = proxyActivities<BackupActivities>(control)
  */
 export async function retention(given: RetentionInput): Promise<RetentionReport[]> {
   const input = parseInput('retention', given)
-  const view = createView({ ...(input.source && { source: input.source }) })
-  return reporting(view, async () => {
+  const view = createProgressReporter({ ...(input.source && { source: input.source }) })
+  return withFailureOutcome(view, async () => {
     const reports: RetentionReport[] = []
     const failures: unknown[] = []
     for (const source of input.source ? [input.source] : await listSources()) {
       view.step(source, 'running')
       try {
-        const report = await prune(view, source, input)
+        const report = await pruneSource(view, source, input)
         const left = report.locked.length + report.held.length + (report.needed?.length ?? 0)
-        const gone = `${report.delete.length - left} ${input.dryRun ? 'would go' : 'deleted'}`
-        const stayed = left > 0 ? `, ${left} kept: locked, on hold or needed` : ''
-        const more = [movesOf(report), walOf(report, input.dryRun), logsOf(report, input.dryRun)].join('')
-        view.step(source, 'done', `${gone}, ${report.keep.length} kept${stayed}${more}`)
+        const deletedText = `${report.delete.length - left} ${input.dryRun ? 'would go' : 'deleted'}`
+        const keptText = left > 0 ? `, ${left} kept: locked, on hold or needed` : ''
+        const more = [describeMoves(report), describePrunedWal(report, input.dryRun), describePrunedArchives(report, input.dryRun)].join('')
+        view.step(source, 'done', `${deletedText}, ${report.keep.length} kept${keptText}${more}`)
         reports.push(report)
       } catch (error) {
         view.step(source, 'failed', rootFailure(error).message)
@@ -43,44 +43,50 @@ export async function retention(given: RetentionInput): Promise<RetentionReport[
     }
     // A busy or broken source does not stop the other sources, but the run still fails.
     if (failures.length > 0) throw failures[0]
-    view.outcome(reports.some(fellShort) ? 'degraded' : 'success')
+    view.outcome(reports.some(isRetentionDegraded) ? 'degraded' : 'success')
     return reports
   })
 }
 
-function movesOf({ move = [], moved }: RetentionReport): string {
+function describeMoves({ move = [], moved }: RetentionReport): string {
   if (move.length === 0) return ''
   const locked = moved && moved.locked > 0 ? `, ${moved.locked} objects still locked` : ''
   const unlike = moved?.unlike ? `, ${moved.unlike.objects} objects not moved: ${moved.unlike.first}` : ''
   return `; ${move.length} ${moved ? `moved (${moved.objects} objects)` : 'would move'} to another storage class${locked}${unlike}`
 }
 
-function walOf({ archive }: RetentionReport, dryRun: boolean): string {
+function describePrunedWal({ archive }: RetentionReport, dryRun: boolean): string {
   if (!archive) return ''
   if (archive.left !== undefined) return `; no WAL: ${archive.left}`
   return `; ${archive.segments} WAL segments ${dryRun ? 'would be deleted' : 'deleted'}`
 }
 
-function prune(view: View, source: string, { repository, dryRun }: RetentionInput): Promise<RetentionReport> {
+function pruneSource(view: ProgressReporter, source: string, { repository, dryRun }: RetentionInput): Promise<RetentionReport> {
   return withLocks([`points/${source}`], { work: 'retention', wait: false, what: `retention of ${source}` }, async () => {
     const plan = await planRetention({ source, ...(repository !== undefined && { repository }) })
     if (!hasWork(plan, dryRun)) return plan
     const { host } = await resolveSource({ source, repositoryOnly: true })
     const remember = async (report: object) => {
-      const missing = await record(view, { workflow: 'retention', source }, 'success', report)
+      const missing = await writeAuditRecord(view, { workflow: 'retention', source }, 'success', report)
       if (missing !== undefined)
-        throw failure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${missing}`, { object: source })
+        throw workflowFailure('STORE_UNREACHABLE', `Cannot record what was deleted from ${source}: ${missing}`, { object: source })
     }
     const at = { source, ...(plan.repository !== undefined && { repository: plan.repository }) }
-    const pruning: Pruning = { at, dryRun, plan, activities: proxyActivities<RetentionActivities>(dataOn(host, 'retention')), remember }
+    const pruning: PruneContext = {
+      at,
+      dryRun,
+      plan,
+      activities: proxyActivities<RetentionActivities>(dataOptions(host, 'retention')),
+      remember,
+    }
     const report = await deletePlanned(pruning)
     const moved = await movePlanned(pruning)
     const snapshots = await expireSnapshots(pruning)
     // WAL is pruned last, so that only the remaining recovery points protect it.
-    const stayed = [...report.locked, ...report.held, ...(report.needed ?? []).map(({ id }) => id)]
-    const leaving = report.delete.map(({ id }) => id).filter((id) => !stayed.includes(id))
-    const logs = await pruneLogs(pruning, dryRun ? leaving : [])
-    return { ...report, ...moved, ...snapshots, ...logs, ...(await expireArchive(pruning, leaving)) }
+    const survivorIds = [...report.locked, ...report.held, ...(report.needed ?? []).map(({ id }) => id)]
+    const prunedIds = report.delete.map(({ id }) => id).filter((id) => !survivorIds.includes(id))
+    const logs = await pruneWalArchives(pruning, dryRun ? prunedIds : [])
+    return { ...report, ...moved, ...snapshots, ...logs, ...(await expireArchive(pruning, prunedIds)) }
   })
 }
 
@@ -88,14 +94,20 @@ function hasWork({ pitrWindow, keepSnapshots, keepLogs = [], move = [], delete: 
   return pitrWindow !== undefined || keepSnapshots !== undefined || keepLogs.length > 0 || (!dryRun && gone.length + move.length > 0)
 }
 
-async function deletePlanned({ at: { source }, dryRun, plan, activities, remember }: Pruning): Promise<RetentionReport> {
+async function deletePlanned({ at: { source }, dryRun, plan, activities, remember }: PruneContext): Promise<RetentionReport> {
   if (dryRun || plan.delete.length === 0) return plan
   const report = await activities.deletePoints.executeWithOptions({ summary: `${plan.delete.length} recovery points of ${source}` }, [plan])
   await remember(report)
   return report
 }
 
-async function movePlanned({ at, dryRun, plan: { move = [] }, activities, remember }: Pruning): Promise<Pick<RetentionReport, 'moved'>> {
+async function movePlanned({
+  at,
+  dryRun,
+  plan: { move = [] },
+  activities,
+  remember,
+}: PruneContext): Promise<Pick<RetentionReport, 'moved'>> {
   if (dryRun || move.length === 0) return {}
   const summary = `${move.length} recovery points of ${at.source} to other storage classes`
   const moved = await activities.movePoints.executeWithOptions({ summary }, [{ ...at, move }])
@@ -103,7 +115,7 @@ async function movePlanned({ at, dryRun, plan: { move = [] }, activities, rememb
   return { moved }
 }
 
-async function expireSnapshots(pruning: Pruning): Promise<Pick<RetentionReport, 'snapshots'>> {
+async function expireSnapshots(pruning: PruneContext): Promise<Pick<RetentionReport, 'snapshots'>> {
   const { at, dryRun, plan, activities, remember } = pruning
   const { source } = at
   const { keepSnapshots: keep } = plan
@@ -114,7 +126,7 @@ async function expireSnapshots(pruning: Pruning): Promise<Pick<RetentionReport, 
   return { snapshots }
 }
 
-async function expireArchive(pruning: Pruning, leaving: string[]): Promise<Pick<RetentionReport, 'archive'>> {
+async function expireArchive(pruning: PruneContext, leaving: string[]): Promise<Pick<RetentionReport, 'archive'>> {
   const { at, dryRun, plan, activities, remember } = pruning
   const { source } = at
   if (plan.pitrWindow === undefined) return {}

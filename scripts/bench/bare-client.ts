@@ -12,7 +12,7 @@ import { CompleteMultipartUploadCommand, CreateMultipartUploadCommand, GetObject
 import { createS3Client } from '../../src/storage/s3-client.ts'
 
 const PART_BYTES = 8 * 1024 * 1024
-const AT_ONCE = 4
+const UPLOAD_CONCURRENCY = 4
 
 const [verb, fifo, key] = process.argv.slice(2) as ['put' | 'get', string, string]
 const { BENCH_BUCKET = '', BENCH_ENDPOINT = '', BENCH_CA, BENCH_ACCESS_KEY = '', BENCH_SECRET_KEY = '' } = process.env
@@ -38,8 +38,8 @@ async function put(): Promise<void> {
     const { ETag } = await client.send(new UploadPartCommand({ ...object, UploadId, PartNumber, Body }))
     done.push({ PartNumber, ETag })
   }
-  for await (const part of parts()) {
-    if (inFlight.size >= AT_ONCE) await Promise.race(inFlight)
+  for await (const part of readParts()) {
+    if (inFlight.size >= UPLOAD_CONCURRENCY) await Promise.race(inFlight)
     const sending: Promise<void> = send(++number, part).finally(() => inFlight.delete(sending))
     inFlight.add(sending)
   }
@@ -48,7 +48,7 @@ async function put(): Promise<void> {
   await client.send(new CompleteMultipartUploadCommand({ ...object, UploadId, MultipartUpload: { Parts } }))
 }
 
-async function* parts(): AsyncGenerator<Buffer> {
+async function* readParts(): AsyncGenerator<Buffer> {
   let part = Buffer.allocUnsafeSlow(PART_BYTES)
   let filled = 0
   for await (const chunk of createReadStream(fifo, { highWaterMark: 256 * 1024 }) as AsyncIterable<Buffer>) {

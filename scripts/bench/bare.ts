@@ -56,13 +56,13 @@ export async function openPipe(
         { program: 'bash', args: ['-c', `set -eo pipefail; { ${script}; } ${redirect} "$FIFO"`], env: { ...env, FIFO: fifo } },
         { signal },
       )
-      await endedWell(client, logFile)
+      await awaitSuccessfulExit(client, logFile)
     },
     end: () => client.stop(),
   }
 }
 
-async function endedWell(client: Daemon, logFile: string): Promise<void> {
+async function awaitSuccessfulExit(client: Daemon, logFile: string): Promise<void> {
   const code = await client.exited
   if (code !== 0) throw new Error(`the lean client exited with ${code}: ${await readFile(logFile, 'utf8')}`)
 }

@@ -1,5 +1,5 @@
 /** The context that is passed to every benchmark. */
-import type { Row } from './rows.ts'
+import type { BenchRow } from './rows.ts'
 
 export interface Bench {
   /** Temporary directory, removed when the benchmark group ends. The PostgreSQL OS user can access it. */
@@ -14,11 +14,11 @@ export interface Bench {
   stream: number
   rounds: number
   cores: number
-  add(row: Row): void
+  add(row: BenchRow): void
 }
 
 /** Waits for a promise that cannot be cancelled, but rejects as soon as `signal` aborts. The cleanup stops the underlying work. */
-export function orStopped<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
+export function raceWithAbort<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
   promise.catch(() => {})
   return Promise.race([
     promise,

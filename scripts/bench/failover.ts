@@ -1,18 +1,18 @@
 /** Times a planned failover of the quickstart's failover group against a manual switch back (clean stop, `pg_promote`, `nsupdate`). */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type FailoverReport, PHASES } from '../../src/contract/failover.ts'
+import { type FailoverReport, FAILOVER_PHASES } from '../../src/contract/failover.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { RECORD, ZONE } from '../quickstart/names.ts'
-import { resultOf } from '../quickstart/session.ts'
+import { awaitUnattendedResult } from '../quickstart/session.ts'
 import type { Stack } from '../quickstart/stack.ts'
 import { approveAs } from '../quickstart/steps-failover.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { awaitStreaming, type PairSite } from '../toolbox/pair.ts'
-import { type Bench, orStopped } from './bench.ts'
-import { compared, median, round } from './rows.ts'
-import { whileWorking } from './stack.ts'
+import { type Bench, raceWithAbort } from './bench.ts'
+import { buildComparisonRow, median, round } from './rows.ts'
+import { awaitWhileWorkerRuns } from './stack.ts'
 
 export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   const { primary: east, standby: west, slot } = stack.pair
@@ -24,27 +24,31 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   for (let number = 0; number <= bench.rounds; number++) {
     bench.signal.throwIfAborted()
     const counted = number > 0
-    const report = await whileWorking(stack, holdfast(stack, number), bench.signal)
-    const whole = PHASES.filter((phase) => phase !== 'approval').reduce((sum, phase) => sum + report.phases[phase], 0)
+    const report = await awaitWhileWorkerRuns(stack, runFailoverWorkflow(stack, number), bench.signal)
+    const totalSeconds = FAILOVER_PHASES.filter((phase) => phase !== 'approval').reduce((sum, phase) => sum + report.phases[phase], 0)
     if (counted) {
-      machine.push(whole)
-      outage.push(whole - report.phases.detect)
-      for (const phase of PHASES) phases[phase] = [...(phases[phase] ?? []), report.phases[phase]]
+      machine.push(totalSeconds)
+      outage.push(totalSeconds - report.phases.detect)
+      for (const phase of FAILOVER_PHASES) phases[phase] = [...(phases[phase] ?? []), report.phases[phase]]
     }
-    const seconds = await orStopped(byHand(stack, { from: west, to: east }), bench.signal)
+    const seconds = await raceWithAbort(switchManually(stack, { from: west, to: east }), bench.signal)
     if (counted) bare.push(seconds)
     bench.say(
-      `${counted ? `round ${number} of ${bench.rounds}` : 'warm-up'}: failover ${whole.toFixed(2)} s, by hand ${seconds.toFixed(2)} s`,
+      `${counted ? `round ${number} of ${bench.rounds}` : 'warm-up'}: failover ${totalSeconds.toFixed(2)} s, by hand ${seconds.toFixed(2)} s`,
     )
-    await orStopped(followAgain(west, east, slot), bench.signal)
+    await raceWithAbort(rejoinAsStandby(west, east, slot), bench.signal)
   }
-  const parts = PHASES.filter((phase) => phase !== 'approval').map((phase) => `${phase} ${round(median(phases[phase] ?? []), 2)} s`)
+  const parts = FAILOVER_PHASES.filter((phase) => phase !== 'approval').map(
+    (phase) => `${phase} ${round(median(phases[phase] ?? []), 2)} s`,
+  )
   const against = 'a clean stop through the same supervisor, pg_promote and nsupdate on the same pair, the other way'
   const limit = `${parts.join(', ')}; each step is an activity on the host it is about, and the fence is proved by a start that must be refused`
   const goal = { factor: 1, plusSeconds: 2 }
-  bench.add(compared({ name: "failover's machine time, readiness, fence and proof included", against, limit }, machine, bare, goal))
   bench.add(
-    compared(
+    buildComparisonRow({ name: "failover's machine time, readiness, fence and proof included", against, limit }, machine, bare, goal),
+  )
+  bench.add(
+    buildComparisonRow(
       {
         name: "failover's machine time from the fence to the first good write",
         against,
@@ -57,7 +61,7 @@ export async function benchFailover(bench: Bench, stack: Stack): Promise<void> {
   )
 }
 
-async function holdfast(stack: Stack, number: number): Promise<FailoverReport> {
+async function runFailoverWorkflow(stack: Stack, number: number): Promise<FailoverReport> {
   const input = { group: 'shop', mode: 'planned', reason: 'bench', requestedBy: 'bench' }
   const handle = await stack.client.workflow.start('failover', {
     taskQueue: 'holdfast',
@@ -65,11 +69,11 @@ async function holdfast(stack: Stack, number: number): Promise<FailoverReport> {
     args: [input],
   })
   await approveAs(handle, 'second-person', 'bench')
-  return resultOf<FailoverReport>(handle)
+  return awaitUnattendedResult<FailoverReport>(handle)
 }
 
 /** Switches sites with the commands that an administrator would type, without any checks. Returns the duration in seconds. */
-async function byHand({ dns }: Stack, { from, to }: { from: PairSite; to: PairSite }): Promise<number> {
+async function switchManually({ dns }: Stack, { from, to }: { from: PairSite; to: PairSite }): Promise<number> {
   const started = performance.now()
   const stopped = await from.supervise('stop')
   if (stopped.exitCode !== 0) throw new Error(`the stop of ${from.name}: ${stopped.message}`)
@@ -89,7 +93,7 @@ async function byHand({ dns }: Stack, { from, to }: { from: PairSite; to: PairSi
 }
 
 /** Restarts the stopped site as a standby of `primary`, which restores the state from before the round. Not timed. */
-async function followAgain(site: PairSite, primary: PairSite, slot: string): Promise<void> {
+async function rejoinAsStandby(site: PairSite, primary: PairSite, slot: string): Promise<void> {
   const { address, port } = primary.config
   await primary.query(
     `select pg_create_physical_replication_slot('${slot}', true) where not exists (select from pg_replication_slots where slot_name = '${slot}')`,
@@ -107,14 +111,14 @@ async function followAgain(site: PairSite, primary: PairSite, slot: string): Pro
   await site.query('select pg_reload_conf()')
   await site.query(`select pg_drop_replication_slot(slot_name) from pg_replication_slots where slot_name = '${slot}'`)
   await awaitStreaming(primary)
-  await onNewTimeline(site, primary)
+  await awaitTimeline(site, primary)
 }
 
 /**
  * Waits until the standby's control file shows the primary's timeline. PostgreSQL records it only at the next restartpoint, and until then
  * the next failover would consider the standby to be on the old timeline.
  */
-async function onNewTimeline(site: PairSite, primary: PairSite): Promise<void> {
+async function awaitTimeline(site: PairSite, primary: PairSite): Promise<void> {
   const timelineOf = async (one: PairSite) => Number((await one.query('select timeline_id as id from pg_control_checkpoint()'))[0]?.['id'])
   await primary.query('checkpoint')
   const timeline = await timelineOf(primary)

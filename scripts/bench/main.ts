@@ -4,14 +4,14 @@ import { availableParallelism, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
-import { causesOf } from '../causes.ts'
+import { formatErrorChain } from '../causes.ts'
 import { createCleanup } from '../quickstart/stack.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { PAIR } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { GROUPS, PARTS } from './parts.ts'
-import { type Row, table } from './rows.ts'
-import { bytesOf } from './size.ts'
+import { type BenchRow, formatResults } from './rows.ts'
+import { parseBenchSize } from './size.ts'
 
 const USAGE = `npm run bench [-- --json FILE] [--size 1GB] [--stream 2GB] [--rounds 3] [--only ${PARTS.join(',')}]`
 const started = Date.now()
@@ -30,8 +30,8 @@ async function main(): Promise<number> {
       help: { type: 'boolean', default: false },
     },
   })
-  const [size, rounds, only] = [bytesOf(values.size), Number(values.rounds), values.only.split(',')]
-  const stream = values.stream === undefined ? longStream(size) : bytesOf(values.stream)
+  const [size, rounds, only] = [parseBenchSize(values.size), Number(values.rounds), values.only.split(',')]
+  const stream = values.stream === undefined ? defaultStreamBytes(size) : parseBenchSize(values.stream)
   const unknown = only.filter((name) => !PARTS.includes(name))
   if (values.help || !size || !stream || !(Number.isInteger(rounds) && rounds > 0) || unknown.length > 0) {
     process.stdout.write(`${unknown.length > 0 ? `no part ${unknown.join(', ')}\n` : ''}${USAGE}\n`)
@@ -39,45 +39,45 @@ async function main(): Promise<number> {
   }
   const abort = new AbortController()
   for (const signal of ['SIGINT', 'SIGTERM', 'SIGHUP'] as const) process.on(signal, () => abort.abort(new Error(`stopped by ${signal}`)))
-  const rows: Row[] = []
+  const rows: BenchRow[] = []
   const failed = await runGroups({ size, stream, rounds, signal: abort.signal }, only, rows)
-  process.stdout.write(`\n${table(rows)}\n`)
+  process.stdout.write(`\n${formatResults(rows)}\n`)
   if (values.json) await writeFile(values.json, `${JSON.stringify({ rows }, null, 2)}\n`)
   return abort.signal.aborted ? 130 : failed ? 1 : 0
 }
 
 /** Returns the default stream size in bytes: twice the database size, limited to between 500 MB and 5 GB. */
-function longStream(size = 0): number {
+function defaultStreamBytes(size = 0): number {
   return Math.min(Math.max(2 * size, 5e8), 5e9)
 }
 
-type Given = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
+type BenchSettings = Pick<Bench, 'size' | 'stream' | 'rounds' | 'signal'>
 
 /**
  * Runs the groups in sequence, each with its own servers. A failed group does not discard the results of the others. Returns true if
  * anything failed.
  */
-async function runGroups(given: Given, only: readonly string[], rows: Row[]): Promise<boolean> {
+async function runGroups(settings: BenchSettings, only: readonly string[], rows: BenchRow[]): Promise<boolean> {
   let failed = false
   try {
-    await ensureToolbox({ only: PAIR, progress: say, signal: given.signal })
+    await ensureToolbox({ only: PAIR, progress: say, signal: settings.signal })
   } catch (error) {
     say(messageOf(error))
     return true
   }
   for (const group of GROUPS) {
-    const wanted = group.parts.filter((part) => only.includes(part))
-    if (wanted.length === 0 || given.signal.aborted) continue
+    const selected = group.parts.filter((part) => only.includes(part))
+    if (selected.length === 0 || settings.signal.aborted) continue
     const cleanup = createCleanup()
     const dir = await mkdtemp(join(tmpdir(), 'hf-bench-'))
     await chmod(dir, 0o755)
     cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
     const temp = process.env['TMPDIR']
     try {
-      await group.run({ ...given, dir, cleanup, say, cores: availableParallelism(), add: (row) => void rows.push(row) }, wanted)
+      await group.run({ ...settings, dir, cleanup, say, cores: availableParallelism(), add: (row) => void rows.push(row) }, selected)
     } catch (error) {
       failed = true
-      say(given.signal.aborted ? messageOf(given.signal.reason) : causesOf(error))
+      say(settings.signal.aborted ? messageOf(settings.signal.reason) : formatErrorChain(error))
     } finally {
       say('stopping the servers')
       await cleanup.end()

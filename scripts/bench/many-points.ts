@@ -2,11 +2,11 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { stringify } from 'yaml'
-import { canonicalBytes, digestOf } from '../../src/catalog/canonical.ts'
-import { dataPrefix, manifestKey, proofsPrefix, timedKey } from '../../src/catalog/keys.ts'
+import { canonicalBytes, blake3Hex } from '../../src/catalog/canonical.ts'
+import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/catalog/keys.ts'
 import { createSigner, generateSigningKey } from '../../src/catalog/signing.ts'
-import { pointId } from '../../src/core/ids.ts'
-import type { Artifact, Manifest, Proof } from '../../src/core/records.ts'
+import { formatPointId } from '../../src/core/ids.ts'
+import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
 import { initFolderRepository } from '../toolbox/repositories.ts'
 
 const SOURCES = 100
@@ -20,7 +20,7 @@ const RECIPIENT = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8
  * Creates the repository and returns the path of its configuration file. Writes the files directly, because the store would fsync each of
  * them.
  */
-export async function makeManyPoints(dir: string): Promise<string> {
+export async function createLargeRepository(dir: string): Promise<string> {
   const signing = { keyId: 'bench', ...generateSigningKey() }
   const signer = createSigner(signing)
   const repository = join(dir, 'repository')
@@ -32,13 +32,16 @@ export async function makeManyPoints(dir: string): Promise<string> {
   const now = Date.now()
   for (const source of sources)
     for (let age = POINTS; age > 0; age--) {
-      const manifest = manifestOf(source, new Date(now - age * HOUR))
+      const manifest = buildManifest(source, new Date(now - age * HOUR))
       const bytes = canonicalBytes(signer.sign(manifest))
       for (const { key } of manifest.artifacts) await put(key, 'artifact')
       await put(manifestKey(source, manifest.id), bytes)
       if (age % 4 !== 1) continue
-      const proof = proofOf(manifest, digestOf(bytes))
-      await put(timedKey(proofsPrefix(source, manifest.id), proof.completedAt), canonicalBytes(signer.sign(proof)))
+      const verification = buildVerification(manifest, blake3Hex(bytes))
+      await put(
+        timestampedKey(verificationsPrefix(source, manifest.id), verification.completedAt),
+        canonicalBytes(signer.sign(verification)),
+      )
     }
   const privateKeyFile = join(dir, 'signing.pem')
   await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
@@ -55,27 +58,27 @@ export async function makeManyPoints(dir: string): Promise<string> {
   return file
 }
 
-function manifestOf(source: string, at: Date): Manifest {
-  const id = pointId(at, 'scheduled')
+function buildManifest(source: string, at: Date): Manifest {
+  const id = formatPointId(at, 'scheduled')
   const artifacts = PARTS.map(
     (part): Artifact => ({
       ...{ key: `${dataPrefix(source, id)}${part}.zst.age`, part, role: part, required: true, storedBytes: 8 },
-      ...{ blake3: digestOf(Buffer.from(part)), compression: 'zstd', encryption: 'age' },
+      ...{ blake3: blake3Hex(Buffer.from(part)), compression: 'zstd', encryption: 'age' },
     }),
   )
   const tables = Object.fromEntries(
-    Array.from({ length: 20 }, (_, table) => [`public.table_${table}`, { rows: 1000, digest: digestOf(Buffer.from([table])) }]),
+    Array.from({ length: 20 }, (_, table) => [`public.table_${table}`, { rows: 1000, digest: blake3Hex(Buffer.from([table])) }]),
   )
   return {
     ...{ format: 'holdfast/v1', type: 'manifest', source, id, driver: 'postgres-logical', kind: 'scheduled', holdfastVersion: '0.1.0' },
     ...{ createdAt: at.toISOString(), completedAt: new Date(at.getTime() + 60_000).toISOString(), tags: [], parents: [], warnings: [] },
     ...{ sizeBytes: 1e9, storedBytes: 2e8, fileCount: artifacts.length, artifacts, consistency: { time: at.toISOString() } },
     ...{ versions: { postgres: '15.14' }, encryption: { recipients: [RECIPIENT] }, workflowId: `backup/${source}`, runId: id },
-    content: { measure: 'copy-1', tables, sequences: {}, largeObjects: { count: 0, digest: '' }, schema: digestOf(Buffer.from(source)) },
+    content: { measure: 'copy-1', tables, sequences: {}, largeObjects: { count: 0, digest: '' }, schema: blake3Hex(Buffer.from(source)) },
   }
 }
 
-function proofOf({ source, id, completedAt }: Manifest, manifestDigest: string): Proof {
+function buildVerification({ source, id, completedAt }: Manifest, manifestDigest: string): VerificationRecord {
   return {
     ...{ format: 'holdfast/v1', type: 'proof', source, id, depth: 'full', ok: true, startedAt: completedAt, completedAt, seconds: 30 },
     ...{ where: 'bench', manifestDigest, workflowId: `verify/${source}`, runId: id },

@@ -5,7 +5,7 @@
  */
 import { readFileSync, writeFileSync } from 'node:fs'
 import { loadConfig } from '../../src/config/load.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { openStore } from '../../src/storage/open.ts'
 import { parseRoles, startWorker } from '../../workers/worker.ts'
 import { round } from './rows.ts'
@@ -15,11 +15,11 @@ const config = await loadConfig(configFile)
 const repository = config.repositories['hot']
 if (!repository) throw new Error('the config has no repository hot')
 const worker = await startWorker(config, parseRoles(roles))
-const ready = resident('VmRSS')
+const ready = readResidentMb('VmRSS')
 // Reset the kernel's peak RSS counter, so that only the upload is measured.
 writeFileSync('/proc/self/clear_refs', '5')
 const store = await openStore('hot', repository)
-const sink = createSink({ store, prefix: `memory/${bytes}/`, attempt: 1, recipients: config.encryption.recipients })
+const sink = createArtifactSink({ store, prefix: `memory/${bytes}/`, attempt: 1, recipients: config.encryption.recipients })
 const from = performance.now()
 const artifact = await sink.store({
   part: 'noise',
@@ -28,14 +28,14 @@ const artifact = await sink.store({
   stages: [{ program: 'head', args: ['-c', bytes, '/dev/urandom'] }],
 })
 const seconds = (performance.now() - from) / 1000
-const most = resident('VmHWM')
+const most = readResidentMb('VmHWM')
 if (artifact.storedBytes < Number(bytes)) throw new Error('too little was stored')
 await store.delete(artifact.key)
 store.close()
 await worker.stop()
 process.stdout.write(`${JSON.stringify({ ready, most, seconds: round(seconds, 1) })}\n`)
 
-function resident(field: 'VmRSS' | 'VmHWM'): number {
+function readResidentMb(field: 'VmRSS' | 'VmHWM'): number {
   const found = new RegExp(`^${field}:\\s+(\\d+) kB`, 'm').exec(readFileSync('/proc/self/status', 'utf8'))
   return Math.round((Number(found?.[1]) * 1024) / 1e6)
 }

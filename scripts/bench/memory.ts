@@ -16,50 +16,50 @@ import { initRepositories } from '../toolbox/repositories.ts'
 /** The worker's entry point. The measured process is started with the same Node flags. */
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
 const WORKER = fileURLToPath(new URL('./memory-worker.ts', import.meta.url))
-const MOST = 200
-const SHORT = 100e6
+const MAX_RESIDENT_MB = 200
+const SHORT_STREAM_BYTES = 100e6
 
-interface Held {
+interface MemoryUsage {
   ready: number
   most: number
   seconds: number
 }
 
 export async function benchMemory(bench: Bench): Promise<void> {
-  const configFile = await startPlace(bench)
-  const measure = async (roles: string, bytes: number): Promise<Held> => {
+  const configFile = await startServersAndWriteConfig(bench)
+  const measure = async (roles: string, bytes: number): Promise<MemoryUsage> => {
     bench.signal.throwIfAborted()
     const { stdout } = await run(
       { program: process.execPath, args: [...flagsOf(ENTRY), WORKER, configFile, roles, String(bytes)] },
       { signal: bench.signal },
     )
-    const held = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as Held
-    bench.say(`${roles}, ${name(bytes)}: ${held.most} MB at most, ${held.ready} MB before, in ${held.seconds} s`)
-    return held
+    const usage = JSON.parse(stdout.trim().split('\n').at(-1) ?? '') as MemoryUsage
+    bench.say(`${roles}, ${formatSize(bytes)}: ${usage.most} MB at most, ${usage.ready} MB before, in ${usage.seconds} s`)
+    return usage
   }
-  const short = await measure('data', SHORT)
+  const short = await measure('data', SHORT_STREAM_BYTES)
   const long = await measure('data', bench.stream)
   const all = await measure('control,data', bench.stream)
-  const row = (what: string, held: Held, limit: string) =>
+  const row = (what: string, usage: MemoryUsage, limit: string) =>
     bench.add({
       name: `MB resident of a worker, ${what}`,
       against: 'nothing: the most that the kernel counted for the process while head of /dev/urandom went through zstd, age and the upload',
-      value: held.most,
-      goal: MOST,
-      goalText: `${MOST} MB`,
+      value: usage.most,
+      goal: MAX_RESIDENT_MB,
+      goalText: `${MAX_RESIDENT_MB} MB`,
       limit,
     })
-  const base = (held: Held) => `${held.ready} MB were resident before the stream: Node, the libraries and Temporal's core`
-  row(`role data, ${name(SHORT)}`, short, `${base(short)}; four parts of 8 MiB in flight`)
+  const base = (usage: MemoryUsage) => `${usage.ready} MB were resident before the stream: Node, the libraries and Temporal's core`
+  row(`role data, ${formatSize(SHORT_STREAM_BYTES)}`, short, `${base(short)}; four parts of 8 MiB in flight`)
   row(
-    `role data, ${name(bench.stream)}`,
+    `role data, ${formatSize(bench.stream)}`,
     long,
-    `${base(long)}; ${signed(long.most - short.most)} MB against ${name(SHORT)}; ${long.seconds} s`,
+    `${base(long)}; ${formatSigned(long.most - short.most)} MB against ${formatSize(SHORT_STREAM_BYTES)}; ${long.seconds} s`,
   )
-  row(`roles control and data in one, ${name(bench.stream)}`, all, `${base(all)}; and the isolate that the workflows run in`)
+  row(`roles control and data in one, ${formatSize(bench.stream)}`, all, `${base(all)}; and the isolate that the workflows run in`)
 }
 
-async function startPlace({ dir, cleanup, say }: Bench): Promise<string> {
+async function startServersAndWriteConfig({ dir, cleanup, say }: Bench): Promise<string> {
   say('starting the S3 server and Temporal')
   const s3 = await startS3({ dir: join(dir, 's3') })
   cleanup.add(() => s3.stop())
@@ -68,15 +68,15 @@ async function startPlace({ dir, cleanup, say }: Bench): Promise<string> {
   cleanup.add(() => temporal.stop())
   const keys = join(dir, 'keys')
   await mkdir(keys, { mode: 0o700 })
-  const file = async (called: string, text: string) => {
-    await writeFile(join(keys, called), text, { mode: 0o600 })
-    return join(keys, called)
+  const file = async (fileName: string, text: string) => {
+    await writeFile(join(keys, fileName), text, { mode: 0o600 })
+    return join(keys, fileName)
   }
   const identityFile = join(keys, 'identity.txt')
   await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
   const recipient = (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim()
   const signing = generateSigningKey()
-  const secret = async (called: string, text: string) => `\${file:${await file(called, text)}}`
+  const secret = async (fileName: string, text: string) => `\${file:${await file(fileName, text)}}`
   const config = {
     temporal: { address: temporal.address },
     repositories: {
@@ -95,5 +95,5 @@ async function startPlace({ dir, cleanup, say }: Bench): Promise<string> {
   return initRepositories(configFile)
 }
 
-const name = (bytes: number) => (bytes >= 1e9 ? `${bytes / 1e9} GB` : `${Math.round(bytes / 1e6)} MB`)
-const signed = (value: number) => (value > 0 ? `+${value}` : String(value))
+const formatSize = (bytes: number) => (bytes >= 1e9 ? `${bytes / 1e9} GB` : `${Math.round(bytes / 1e6)} MB`)
+const formatSigned = (value: number) => (value > 0 ? `+${value}` : String(value))

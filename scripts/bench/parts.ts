@@ -9,16 +9,16 @@ import { benchReaders } from './readers.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
 import { benchRocksdb } from './rocksdb.ts'
 import { startSource } from './source.ts'
-import { benchStack } from './stack.ts'
+import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
 import { benchTables } from './tables.ts'
 
-export interface Group {
+export interface BenchGroup {
   parts: readonly string[]
   run(bench: Bench, wanted: readonly string[]): Promise<void>
 }
 
-export const GROUPS: readonly Group[] = [
+export const GROUPS: readonly BenchGroup[] = [
   {
     parts: ['logical', 'readers', 'physical', 'verify'],
     async run(bench, wanted) {
@@ -42,7 +42,7 @@ export const GROUPS: readonly Group[] = [
   {
     parts: ['events', 'failover'],
     async run(bench, wanted) {
-      const stack = await benchStack(bench)
+      const stack = await startBenchStack(bench)
       if (wanted.includes('events')) await benchEvents(bench, stack)
       if (wanted.includes('failover')) await benchFailover(bench, stack)
     },

@@ -4,14 +4,14 @@ import { findProgram } from '../toolbox/find.ts'
 import { OS_USER } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { STANZA } from './names.ts'
-import { alternate, cpuText } from './rounds.ts'
-import { compared } from './rows.ts'
+import { measureInRounds, formatCpuComparison } from './rounds.ts'
+import { buildComparisonRow } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
 export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Promise<void> {
-  const samples = await alternate(
+  const samples = await measureInRounds(
     [
-      { name: 'pgbackrest backup', run: () => pgbackrest(source, ['--type=full', '--no-expire-auto', 'backup'], bench.signal) },
+      { name: 'pgbackrest backup', run: () => runPgbackrest(source, ['--type=full', '--no-expire-auto', 'backup'], bench.signal) },
       { name: 'physical', run: () => source.take(source.physical) },
       { name: 'physical with barrier', run: () => source.take(source.physicalBarrier) },
     ],
@@ -20,11 +20,11 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
   const { seconds } = samples
   const row = (name: string, label: string, why: string) =>
     bench.add(
-      compared(
+      buildComparisonRow(
         {
           name: label,
           against: 'pgbackrest --type=full backup, of the same stanza into the same encrypted S3 repository',
-          limit: `${cpuText(samples, name, 'pgbackrest backup', bench.cores)}; ${why}`,
+          limit: `${formatCpuComparison(samples, name, 'pgbackrest backup', bench.cores)}; ${why}`,
         },
         seconds[name] ?? [],
         seconds['pgbackrest backup'] ?? [],
@@ -41,7 +41,7 @@ export async function benchPhysicalBackup(bench: Bench, source: BenchSource): Pr
   )
 }
 
-export async function pgbackrest({ backrestConfig }: BenchSource, words: string[], signal: AbortSignal): Promise<void> {
-  const args = [`--config=${backrestConfig}`, `--stanza=${STANZA}`, '--log-level-console=warn', '--log-level-file=off', ...words]
+export async function runPgbackrest({ backrestConfig }: BenchSource, commandArgs: string[], signal: AbortSignal): Promise<void> {
+  const args = [`--config=${backrestConfig}`, `--stanza=${STANZA}`, '--log-level-console=warn', '--log-level-file=off', ...commandArgs]
   await run({ program: findProgram('pgbackrest'), args, cwd: '/', user: OS_USER }, { signal })
 }

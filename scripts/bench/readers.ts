@@ -6,9 +6,9 @@ import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.
 import { run } from '../../src/process/run.ts'
 import { OS_USER, postgresCommand } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import { target } from './logical.ts'
-import { alternate, type Variant } from './rounds.ts'
-import { compared } from './rows.ts'
+import { connectionArgs } from './logical.ts'
+import { measureInRounds, type Variant } from './rounds.ts'
+import { buildComparisonRow } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
 const DATABASE = 'busy'
@@ -30,7 +30,7 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
   const variant = (name: string, backup: () => Promise<unknown>): Variant => ({
     name,
     run: async () => {
-      const waits = await watched(cluster, async () => {
+      const waits = await measureSlowestRead(cluster, async () => {
         for (let taken = 0; taken < BACKUPS; taken++) {
           // Vary the delay. A blocked refill finishes together with the backup, so later refills would always start at the same offset and
           // miss most of a short dump.
@@ -41,13 +41,13 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
       longest[name]?.push(waits)
     },
   })
-  const dump = postgresCommand('pg_dump', ['-Fc', '-Z0', '--no-sync', '-f', '/dev/null', ...target(source, DATABASE)])
-  await alternate([variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))], {
+  const dump = postgresCommand('pg_dump', ['-Fc', '-Z0', '--no-sync', '-f', '/dev/null', ...connectionArgs(source, DATABASE)])
+  await measureInRounds([variant('pg_dump alone', () => run(dump)), variant('backup', () => source.take(driver).then(source.forget))], {
     ...bench,
     warm: false,
   })
   bench.add(
-    compared(
+    buildComparisonRow(
       {
         name: 'longest wait of a reader during a logical backup',
         against: `the same during pg_dump to nowhere; ${BACKUPS} of each in a round, ${TABLES} tables, one of them refilled twice a second`,
@@ -63,7 +63,7 @@ export async function benchReaders(bench: Bench, source: BenchSource): Promise<v
 }
 
 /** Runs `work` while the table is refilled and read continuously. Returns the duration of the slowest read in seconds. */
-async function watched({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
+async function measureSlowestRead({ address, port, user }: BenchSource['cluster'], work: () => Promise<void>): Promise<number> {
   const [writer, reader] = [0, 1].map(() => new pg.Client({ host: address, port, user, database: DATABASE })) as [pg.Client, pg.Client]
   await Promise.all([writer.connect(), reader.connect()])
   let working = true

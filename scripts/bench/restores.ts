@@ -7,40 +7,47 @@ import { LOAD_SETTINGS } from '../../src/drivers/postgres-logical/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { freePort } from '../toolbox/ports.ts'
-import { type Cluster, createCluster, openCluster, postgresCommand, postgresFolder, settingsLines } from '../toolbox/postgres.ts'
+import {
+  type Cluster,
+  createCluster,
+  openCluster,
+  postgresCommand,
+  createPostgresDir,
+  formatPostgresSettings,
+} from '../toolbox/postgres.ts'
 import { openPipe } from './bare.ts'
 import type { Bench } from './bench.ts'
-import { barePipe } from './logical.ts'
+import { baselineDumpScript } from './logical.ts'
 import { BUCKET, DATABASE } from './names.ts'
-import { pgbackrest } from './physical.ts'
-import { alternate, busyText, type Samples, type Variant } from './rounds.ts'
-import { compared, median, round } from './rows.ts'
+import { runPgbackrest } from './physical.ts'
+import { measureInRounds, formatBusyCores, type Samples, type Variant } from './rounds.ts'
+import { buildComparisonRow, median, round } from './rows.ts'
 import type { BenchSource } from './source.ts'
 
-export interface Wanted {
+export interface RestoreBenchSelection {
   /** Whether to measure the restore alone. */
   restore: boolean
   /** Whether to measure `verifyRestore`. */
   verify: boolean
 }
 
-export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wanted: Wanted): Promise<void> {
+export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wanted: RestoreBenchSelection): Promise<void> {
   bench.say('a physical point to restore')
   const manifest = await source.take(source.physicalBarrier)
   const bare = 'pgbackrest restore, and a server started on it that replays to the same mark'
-  const samples = await measure(bench, source, {
+  const samples = await measureRestores(bench, source, {
     driver: source.physicalBarrier,
     manifest,
-    bare: barePhysical(bench, source, manifest),
+    bare: physicalBaseline(bench, source, manifest),
     wanted,
   })
   if (wanted.restore) {
     bench.add(
-      compared(
+      buildComparisonRow(
         {
           name: 'physical restore',
           against: bare,
-          limit: `${busyText(samples, 'restore', bench.cores)}; beside the copy: the set is compared with the manifest, the archive is listed, and where replay stopped is read back`,
+          limit: `${formatBusyCores(samples, 'restore', bench.cores)}; beside the copy: the set is compared with the manifest, the archive is listed, and where replay stopped is read back`,
         },
         samples.seconds['restore'] ?? [],
         samples.seconds['bare'] ?? [],
@@ -50,13 +57,13 @@ export async function benchPhysicalRestore(bench: Bench, source: BenchSource, wa
   }
   if (!wanted.verify) return
   const full = 'amcheck of all tables and indexes and the checksum of every page'
-  verifyRows(bench, samples, 'physical', bare, `digests of all rows, ${full}`)
+  addVerificationRows(bench, samples, 'physical', bare, `digests of all rows, ${full}`)
   const about = {
     name: 'verifyRestore of a physical point without barrier, depth full',
     against: bare,
     limit: `${full} read all of it again`,
   }
-  bench.add(compared(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
+  bench.add(buildComparisonRow(about, samples.seconds[NO_BARRIER] ?? [], samples.seconds['bare'] ?? [], { factor: 1.5 }))
 }
 
 /** Benchmarks a logical restore. `shape` describes, for the report, how the rows are distributed over tables. */
@@ -68,30 +75,30 @@ export async function benchLogicalRestore(
   bench.say('a dump to restore')
   const manifest = await source.take(source.logical)
   const pipe = await openPipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
-  await pipe.run(barePipe(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
+  await pipe.run(baselineDumpScript(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
   const local = 'initdb, a server, pg_restore -j2 from a local file'
   const wanted = { restore: true, verify }
-  const samples = await measure(bench, source, { driver: source.logical, manifest, bare: bareLogical(bench, source), wanted })
+  const samples = await measureRestores(bench, source, { driver: source.logical, manifest, bare: logicalBaseline(bench, source), wanted })
   const { restore = [], bare = [], download = [] } = samples.seconds
-  const limit = `${busyText(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; the bare download takes ${round(median(download), 1)} s more`
+  const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; the bare download takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
-  bench.add(compared({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 0.9 }))
+  bench.add(buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 0.9 }))
   const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
-  if (verify) verifyRows(bench, samples, 'logical', `a node script of the SDK | age -d | zstd -d > file, ${local}`, full)
+  if (verify) addVerificationRows(bench, samples, 'logical', `a node script of the SDK | age -d | zstd -d > file, ${local}`, full)
 }
 
 const NO_BARRIER = 'depth full, no barrier'
 const BARE_DUMP = 'bare/restore.zst.age'
 
-function verifyRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
+function addVerificationRows(bench: Bench, samples: Samples, what: string, against: string, full: string): void {
   for (const depth of ['full', 'restore'] as const) {
     const reads = depth === 'full' ? `${full} read all of it again` : 'the restore itself, and what the assertions of this depth read'
     bench.add(
-      compared(
+      buildComparisonRow(
         {
           name: `verifyRestore of a ${what} point, depth ${depth}`,
           against,
-          limit: `${busyText(samples, `depth ${depth}`, bench.cores)}; ${reads}`,
+          limit: `${formatBusyCores(samples, `depth ${depth}`, bench.cores)}; ${reads}`,
         },
         samples.seconds[`depth ${depth}`] ?? [],
         samples.seconds['bare'] ?? [],
@@ -101,19 +108,23 @@ function verifyRows(bench: Bench, samples: Samples, what: string, against: strin
   }
 }
 
-interface Measured {
+interface RestoreMeasurement {
   driver: SourceDriver
   manifest: Manifest
   bare: Variant
-  wanted: Wanted
+  wanted: RestoreBenchSelection
 }
 
-async function measure(bench: Bench, source: BenchSource, { driver, manifest, bare, wanted }: Measured): Promise<Samples> {
+async function measureRestores(
+  bench: Bench,
+  source: BenchSource,
+  { driver, manifest, bare, wanted }: RestoreMeasurement,
+): Promise<Samples> {
   const { context, artifacts } = source
   const dir = join(bench.dir, 'scratch', 'hf')
   const destroy = () => driver.destroy({ dir })
   bench.cleanup.add(destroy)
-  const proof = (depth: 'restore' | 'full', expected = manifest): Variant => ({
+  const verification = (depth: 'restore' | 'full', expected = manifest): Variant => ({
     name: `depth ${depth}`,
     run: async () => {
       const { target } = await driver.restore(context, manifest, artifacts, { dir })
@@ -123,15 +134,15 @@ async function measure(bench: Bench, source: BenchSource, { driver, manifest, ba
     after: destroy,
   })
   const restore: Variant = { name: 'restore', run: () => driver.restore(context, manifest, artifacts, { dir }), after: destroy }
-  const proofs = wanted.verify ? [proof('restore'), proof('full')] : []
+  const verifications = wanted.verify ? [verification('restore'), verification('full')] : []
   // By default, the recovery points of a physical source have no row digests.
   const { content: _, ...withoutDigests } = manifest
-  if (wanted.verify && manifest.reference) proofs.push({ ...proof('full', withoutDigests), name: NO_BARRIER })
-  return alternate([bare, ...(wanted.restore ? [restore] : []), ...proofs], bench)
+  if (wanted.verify && manifest.reference) verifications.push({ ...verification('full', withoutDigests), name: NO_BARRIER })
+  return measureInRounds([bare, ...(wanted.restore ? [restore] : []), ...verifications], bench)
 }
 
 /** Baseline: restores the recovery point's pgBackRest backup and replays WAL up to its restore point. */
-function barePhysical(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
+function physicalBaseline(bench: Bench, source: BenchSource, manifest: Manifest): Variant {
   const dir = join(bench.dir, 'scratch', 'bare')
   const { reference, consistency } = manifest
   let copy: Cluster | undefined
@@ -143,19 +154,19 @@ function barePhysical(bench: Bench, source: BenchSource, manifest: Manifest): Va
   return {
     name: 'bare',
     before: async () => {
-      await postgresFolder(dir, 0o755)
-      await postgresFolder(join(dir, 'data'))
-      await postgresFolder(join(dir, 'socket'), 0o755)
+      await createPostgresDir(dir, 0o755)
+      await createPostgresDir(join(dir, 'data'))
+      await createPostgresDir(join(dir, 'socket'), 0o755)
     },
     run: async (lap) => {
       const dataDir = join(dir, 'data')
       const to = ['--type=name', `--target=${consistency.restorePoint}`, '--target-action=pause', '--archive-mode=off']
       const own = [`--pg1-path=${dataDir}`, `--lock-path=${dir}/lock`]
-      await pgbackrest(source, [`--set=${reference?.label}`, ...to, ...own, 'restore'], bench.signal)
+      await runPgbackrest(source, [`--set=${reference?.label}`, ...to, ...own, 'restore'], bench.signal)
       lap('bare files')
       const port = await freePort()
       const settings = { port: String(port), unix_socket_directories: join(dir, 'socket'), fsync: 'off' }
-      await appendFile(join(dataDir, 'postgresql.conf'), settingsLines(settings))
+      await appendFile(join(dataDir, 'postgresql.conf'), formatPostgresSettings(settings))
       const started = openCluster({ dir, address: source.cluster.address, port })
       copy = started
       await started.start()
@@ -169,7 +180,7 @@ function barePhysical(bench: Bench, source: BenchSource, manifest: Manifest): Va
   }
 }
 
-function bareLogical(bench: Bench, source: BenchSource): Variant {
+function logicalBaseline(bench: Bench, source: BenchSource): Variant {
   const { dir, signal } = bench
   const { s3, identityFile } = source
   const folder = join(dir, 'scratch', 'bare')
@@ -184,7 +195,7 @@ function bareLogical(bench: Bench, source: BenchSource): Variant {
   return {
     name: 'bare',
     before: async () => {
-      await postgresFolder(folder, 0o755)
+      await createPostgresDir(folder, 0o755)
       pipe = await openPipe('get', { dir, s3, bucket: BUCKET, key: BARE_DUMP, signal })
     },
     run: async (lap) => {

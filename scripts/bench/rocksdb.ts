@@ -4,8 +4,8 @@ import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
-import { createRocksdb } from '../../src/drivers/rocksdb/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createRocksdbDriver } from '../../src/drivers/rocksdb/index.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import type { Store } from '../../src/storage/store.ts'
@@ -13,16 +13,16 @@ import { ensureToolbox } from '../toolbox/ensure.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { ENGINES } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
-import { alternate, busyText, cpuText } from './rounds.ts'
-import { compared } from './rows.ts'
-import { makeIdentity, take } from './source.ts'
+import { measureInRounds, formatBusyCores, formatCpuComparison } from './rounds.ts'
+import { buildComparisonRow } from './rows.ts'
+import { createAgeIdentity, takeBackup } from './source.ts'
 
 const VALUE_BYTES = 1000
 const KEY_BYTES = 16
 /** From this store size on, a round takes minutes, so the warm-up round is skipped. */
-const LONG = 5e9
+const SKIP_WARM_UP_BYTES = 5e9
 
-interface Stage {
+interface RocksdbFixture {
   driver: SourceDriver
   store: Store
   recipient: string
@@ -34,7 +34,7 @@ interface Stage {
 export async function benchRocksdb(bench: Bench): Promise<void> {
   const { dir, signal, say, size } = bench
   await ensureToolbox({ only: ENGINES.filter(({ name }) => ['ldb', 'db_bench'].includes(name)), progress: say, signal })
-  say(`filling a store of ${megabytes(size)}`)
+  say(`filling a store of ${formatMegabytes(size)}`)
   const [path, repository] = [join(dir, 'store'), join(dir, 'repository')]
   const keys = Math.round(size / (VALUE_BYTES + KEY_BYTES))
   const fill = ['--benchmarks=fillseq', `--num=${keys}`, `--value_size=${VALUE_BYTES}`, '--compression_type=none', '--disable_wal=1']
@@ -42,23 +42,23 @@ export async function benchRocksdb(bench: Bench): Promise<void> {
   await mkdir(repository)
   const programs = { ldb: findProgram('ldb') }
   const config = rocksdbSource.parse({ driver: 'rocksdb', host: 'bench', repository: 'hot', path, programs })
-  const identity = await makeIdentity(dir)
+  const identity = await createAgeIdentity(dir)
   const env = { RECIPIENT: identity.recipient, IDENTITY: identity.identityFile, LDB: programs.ldb }
-  const stage: Stage = {
+  const fixture: RocksdbFixture = {
     ...identity,
-    driver: createRocksdb({ config, source: 'bench', steadyMs: 60_000 }),
+    driver: createRocksdbDriver({ config, source: 'bench', steadyMs: 60_000 }),
     store: await createFolderStore(repository),
     shell: (script) => run({ program: 'bash', args: ['-eo', 'pipefail', '-c', script], env, cwd: dir }, { signal }),
   }
-  await benchRestore(bench, stage, await benchBackup(bench, stage))
+  await benchRestore(bench, fixture, await benchBackup(bench, fixture))
 }
 
-const megabytes = (size: number): string => `${Math.round(size / 1e6)} MB`
+const formatMegabytes = (size: number): string => `${Math.round(size / 1e6)} MB`
 
-async function benchBackup(bench: Bench, { driver, store, recipient, shell }: Stage): Promise<Manifest> {
+async function benchBackup(bench: Bench, { driver, store, recipient, shell }: RocksdbFixture): Promise<Manifest> {
   const context = { signal: bench.signal, onProgress: () => {} }
   let manifest: Manifest | undefined
-  const samples = await alternate(
+  const samples = await measureInRounds(
     [
       {
         name: 'bare backup',
@@ -73,24 +73,24 @@ async function benchBackup(bench: Bench, { driver, store, recipient, shell }: St
           for (const { key } of manifest?.artifacts ?? []) await store.delete(key)
         },
         async run() {
-          manifest = await take({ store, recipient, context }, driver, 'manual')
+          manifest = await takeBackup({ store, recipient, context }, driver, 'manual')
         },
       },
     ],
-    { ...bench, warm: bench.size < LONG },
+    { ...bench, warm: bench.size < SKIP_WARM_UP_BYTES },
   )
-  const limit = `${cpuText(samples, 'backup', 'bare backup', bench.cores)}; each file is synced, and the store is opened once`
-  const names = { name: `backup of a RocksDB store of ${megabytes(bench.size)}`, limit }
+  const limit = `${formatCpuComparison(samples, 'backup', 'bare backup', bench.cores)}; each file is synced, and the store is opened once`
+  const names = { name: `backup of a RocksDB store of ${formatMegabytes(bench.size)}`, limit }
   const against = 'ldb checkpoint, and tar | zstd -3 | age into a file'
   const { backup = [], 'bare backup': bare = [] } = samples.seconds
-  bench.add(compared({ ...names, against }, backup, bare, { factor: 1.05, plusSeconds: 2 }))
+  bench.add(buildComparisonRow({ ...names, against }, backup, bare, { factor: 1.05, plusSeconds: 2 }))
   return manifest as Manifest
 }
 
-async function benchRestore(bench: Bench, { driver, store, identityFile, shell }: Stage, manifest: Manifest): Promise<void> {
+async function benchRestore(bench: Bench, { driver, store, identityFile, shell }: RocksdbFixture, manifest: Manifest): Promise<void> {
   const { signal, cores, size } = bench
   const context = { signal, onProgress: () => {} }
-  const artifacts = createSource({ store, identityFile, signal })
+  const artifacts = createArtifactSource({ store, identityFile, signal })
   const [dir, copy] = [join(bench.dir, 'scratch'), join(bench.dir, 'copy')]
   const restore = async () => (await driver.restore(context, manifest, artifacts, { dir })).target
   const verify = async () => {
@@ -99,7 +99,7 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
     if (failed.length > 0) throw new Error(`the verification failed: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`)
   }
   const after = () => driver.destroy({ dir })
-  const samples = await alternate(
+  const samples = await measureInRounds(
     [
       {
         name: 'bare',
@@ -110,14 +110,17 @@ async function benchRestore(bench: Bench, { driver, store, identityFile, shell }
       { name: 'restore', run: restore, after },
       { name: 'verification', run: verify, after },
     ],
-    { ...bench, warm: bench.size < LONG },
+    { ...bench, warm: bench.size < SKIP_WARM_UP_BYTES },
   )
   for (const [what, reads] of [
     ['restore', 'the digest of each file is compared on its way'],
     ['verification', 'the restore, the digest of each file once more, and every key is read'],
   ] as const) {
-    const names = { name: `${what} of a RocksDB store of ${megabytes(size)}`, limit: `${busyText(samples, what, cores)}; ${reads}` }
+    const names = {
+      name: `${what} of a RocksDB store of ${formatMegabytes(size)}`,
+      limit: `${formatBusyCores(samples, what, cores)}; ${reads}`,
+    }
     const { [what]: ours = [], bare = [] } = samples.seconds
-    bench.add(compared({ ...names, against: 'age -d | zstd -d | tar -x' }, ours, bare, { factor: 1.05, plusSeconds: 2 }))
+    bench.add(buildComparisonRow({ ...names, against: 'age -d | zstd -d | tar -x' }, ours, bare, { factor: 1.05, plusSeconds: 2 }))
   }
 }

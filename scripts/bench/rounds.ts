@@ -32,13 +32,13 @@ export interface Samples {
   busy: Record<string, number[]>
 }
 
-export async function alternate(variants: readonly Variant[], options: RoundsOptions): Promise<Samples> {
+export async function measureInRounds(variants: readonly Variant[], options: RoundsOptions): Promise<Samples> {
   const samples: Samples = { seconds: {}, cpu: {}, busy: {} }
-  if (options.warm ?? true) for (const variant of variants) await once(variant, options, 'warm-up')
+  if (options.warm ?? true) for (const variant of variants) await measureOnce(variant, options, 'warm-up')
   for (let number = 0; number < options.rounds; number++) {
     for (let at = 0; at < variants.length; at++) {
       const variant = variants[(at + number) % variants.length] as Variant
-      const { laps, cpu, busy } = await once(variant, options, `round ${number + 1} of ${options.rounds}`)
+      const { laps, cpu, busy } = await measureOnce(variant, options, `round ${number + 1} of ${options.rounds}`)
       for (const [name, seconds] of Object.entries(laps)) append(samples.seconds, name, seconds)
       append(samples.cpu, variant.name, cpu)
       append(samples.busy, variant.name, busy)
@@ -47,37 +47,37 @@ export async function alternate(variants: readonly Variant[], options: RoundsOpt
   return samples
 }
 
-async function once(
+async function measureOnce(
   { name, run, before, after, cpuBefore = () => 0 }: Variant,
   { signal, say, servers = () => [] }: RoundsOptions,
-  what: string,
+  label: string,
 ) {
   signal.throwIfAborted()
   await before?.()
   try {
     const laps: Record<string, number> = {}
     const counted = ['self', ...servers().map(String)]
-    const [cpuFrom, machineFrom, from] = [cpuSeconds(counted), machineSeconds(), performance.now()]
+    const [cpuFrom, machineFrom, from] = [cpuSeconds(counted), readMachineCpuSeconds(), performance.now()]
     const since = () => (performance.now() - from) / 1000
     await run((lap) => {
       laps[lap] = since()
     })
     const seconds = since()
     laps[name] = seconds
-    say(`${what}: ${name} ${seconds.toFixed(2)} s`)
-    return { laps, cpu: cpuSeconds(counted) - cpuFrom - cpuBefore(), busy: (machineSeconds() - machineFrom) / seconds }
+    say(`${label}: ${name} ${seconds.toFixed(2)} s`)
+    return { laps, cpu: cpuSeconds(counted) - cpuFrom - cpuBefore(), busy: (readMachineCpuSeconds() - machineFrom) / seconds }
   } finally {
     await after?.()
   }
 }
 
 /** Formats the CPU comparison for a CPU-bound benchmark, like "CPU 12.3 s against 11.8 s (1.04×)", followed by the number of busy cores. */
-export function cpuText({ cpu, busy }: Samples, ours: string, bare: string, cores: number): string {
+export function formatCpuComparison({ cpu, busy }: Samples, ours: string, bare: string, cores: number): string {
   const [a, b] = [median(cpu[ours] ?? []), median(cpu[bare] ?? [])]
-  return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${busyText({ busy }, ours, cores)}`
+  return `CPU ${round(a, 1)} s against ${round(b, 1)} s (${round(a / b, 2)}×), ${formatBusyCores({ busy }, ours, cores)}`
 }
 
-export function busyText({ busy }: Pick<Samples, 'busy'>, name: string, cores: number): string {
+export function formatBusyCores({ busy }: Pick<Samples, 'busy'>, name: string, cores: number): string {
   return `${round(median(busy[name] ?? []), 1)} of the machine's ${cores} cores busy meanwhile`
 }
 
@@ -85,7 +85,7 @@ function append(into: Record<string, number[]>, name: string, value: number): vo
   into[name] = [...(into[name] ?? []), value]
 }
 
-const TICKS = 100
+const TICKS_PER_SECOND = 100
 
 /**
  * Returns the total CPU seconds of the processes and their exited children. A server's sessions therefore count only once they have closed.
@@ -97,13 +97,13 @@ export function cpuSeconds(processes: readonly string[]): number {
       .split(' ')
     return [11, 12, 13, 14].reduce((sum, at) => sum + Number(fields[at]), 0)
   })
-  return ticks.reduce((sum, one) => sum + one, 0) / TICKS
+  return ticks.reduce((sum, one) => sum + one, 0) / TICKS_PER_SECOND
 }
 
-function machineSeconds(): number {
+function readMachineCpuSeconds(): number {
   const [user = 0, nice = 0, system = 0, , , irq = 0, soft = 0] = (readFileSync('/proc/stat', 'utf8').split('\n')[0] ?? '')
     .split(/\s+/)
     .slice(1)
     .map(Number)
-  return (user + nice + system + irq + soft) / TICKS
+  return (user + nice + system + irq + soft) / TICKS_PER_SECOND
 }

@@ -1,6 +1,6 @@
 /** Benchmark results, one row per performance goal, and their text format. */
 
-export interface Row {
+export interface BenchRow {
   name: string
   against: string
   /** Holdfast's median divided by the baseline's median. Absent if the row has a `value` instead. */
@@ -18,18 +18,18 @@ export interface Row {
   spread?: [number, number]
 }
 
-export interface Goal {
+export interface BenchGoal {
   factor: number
   plusSeconds?: number
 }
 
 /** Builds a result row from two series that were measured in the same rounds. */
-export function compared(
+export function buildComparisonRow(
   names: { name: string; against: string; limit: string },
   ours: readonly number[],
   bare: readonly number[],
-  { factor, plusSeconds = 0 }: Goal,
-): Row {
+  { factor, plusSeconds = 0 }: BenchGoal,
+): BenchRow {
   const [seconds, againstSeconds] = [median(ours), median(bare)]
   const ratios = ours.map((value, round) => value / (bare[round] as number))
   return {
@@ -56,18 +56,18 @@ export function round(value: number, digits: number): number {
 }
 
 /** Formats the rows as text, each followed by its baseline and its bottleneck. */
-export function table(rows: readonly Row[]): string {
+export function formatResults(rows: readonly BenchRow[]): string {
   const lines = rows.flatMap((row) => [
-    `${mark(row)} ${row.name}: ${figure(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (here ${row.goal}×)` : ''}`,
+    `${statusSymbol(row)} ${row.name}: ${formatMeasurement(row)}   goal ${row.goalText}${row.ratio !== undefined && row.goalText !== String(row.goal) ? ` (here ${row.goal}×)` : ''}`,
     `    against: ${row.against}`,
     `    limit:   ${row.limit}`,
   ])
   return lines.join('\n')
 }
 
-function figure({ ratio, value, seconds, againstSeconds, spread }: Row): string {
+function formatMeasurement({ ratio, value, seconds, againstSeconds, spread }: BenchRow): string {
   if (ratio === undefined) return String(value)
   return `${ratio}×   ${seconds} s against ${againstSeconds} s, rounds ${spread?.[0]} to ${spread?.[1]}`
 }
 
-const mark = ({ ratio, value, goal }: Row) => ((ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal ? '✔' : '✘')
+const statusSymbol = ({ ratio, value, goal }: BenchRow) => ((ratio ?? value ?? Number.POSITIVE_INFINITY) <= goal ? '✔' : '✘')

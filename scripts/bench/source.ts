@@ -2,14 +2,14 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { logicalSource, physicalSource } from '../../src/config/schema.ts'
-import { type PointKind, pointId } from '../../src/core/ids.ts'
+import { type PointKind, formatPointId } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { VERSION } from '../../src/core/version.ts'
 import type { ArtifactSource, DriverContext, SourceDriver } from '../../src/drivers/driver.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/index.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { createRetryingStore } from '../../src/storage/retrying.ts'
 import { createS3Store } from '../../src/storage/s3.ts'
@@ -19,7 +19,7 @@ import { archiveCommand, createStanza, writePgbackrestConfig } from '../toolbox/
 import { type Cluster, createCluster, OS_USER } from '../toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import type { Bench } from './bench.ts'
-import { fill } from './fill.ts'
+import { fillOrderTables } from './fill.ts'
 import { BUCKET, DATABASE, STANZA } from './names.ts'
 
 export interface BenchSource {
@@ -50,7 +50,7 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
   await s3.createBucket(BUCKET)
   const store = openBucket(s3)
   cleanup.add(async () => store.close())
-  const { identityFile, recipient } = await makeIdentity(dir)
+  const { identityFile, recipient } = await createAgeIdentity(dir)
   say('starting the database')
   const cluster = await createCluster({
     dir: join(dir, 'cluster'),
@@ -66,12 +66,12 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     },
   })
   cleanup.add(() => cluster.destroy())
-  await fill(cluster, bench, tables)
-  const backrestConfig = await archived(cluster, s3, dir)
+  await fillOrderTables(cluster, bench, tables)
+  const backrestConfig = await enableArchiving(cluster, s3, dir)
   const common = { connection: 'given', repository: 'hot', osUser: OS_USER }
   const physical = { ...common, driver: 'postgres-physical', host: 'bench', stanza: STANZA, pgbackrestConfig: backrestConfig }
   const context = { signal, onProgress: () => {} }
-  const taken = { store, recipient, context }
+  const backupTarget = { store, recipient, context }
   return {
     cluster,
     s3,
@@ -83,8 +83,8 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
     logical: createPostgresLogical(logicalSource.parse({ ...common, driver: 'postgres-logical' }), cluster.connection(DATABASE)),
     physical: createPostgresPhysical(physicalSource.parse(physical), cluster.connection(DATABASE)),
     physicalBarrier: createPostgresPhysical(physicalSource.parse({ ...physical, barrier: true }), cluster.connection(DATABASE)),
-    artifacts: createSource({ store, identityFile, signal }),
-    take: (driver, kind = 'manual', base) => take(taken, driver, kind, base),
+    artifacts: createArtifactSource({ store, identityFile, signal }),
+    take: (driver, kind = 'manual', base) => takeBackup(backupTarget, driver, kind, base),
     async forget({ artifacts }) {
       for (const { key } of artifacts) await store.delete(key)
     },
@@ -92,7 +92,7 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
   }
 }
 
-export async function makeIdentity(dir: string): Promise<{ identityFile: string; recipient: string }> {
+export async function createAgeIdentity(dir: string): Promise<{ identityFile: string; recipient: string }> {
   const identityFile = join(dir, 'identity.txt')
   await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
   return { identityFile, recipient: (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim() }
@@ -116,7 +116,7 @@ export function openBucket(s3: S3Server): Store {
  * Creates the stanza and enables WAL archiving. Called after the data load, whose WAL no backup needs. Returns the path of the pgBackRest
  * configuration.
  */
-async function archived(cluster: Cluster, s3: S3Server, dir: string): Promise<string> {
+async function enableArchiving(cluster: Cluster, s3: S3Server, dir: string): Promise<string> {
   const file = await writePgbackrestConfig({
     dir: join(dir, 'backrest'),
     stanza: STANZA,
@@ -139,18 +139,24 @@ async function archived(cluster: Cluster, s3: S3Server, dir: string): Promise<st
   return file
 }
 
-let points = 0
+let backupCount = 0
 
-export async function take(
+export async function takeBackup(
   { store, recipient, context }: Pick<BenchSource, 'store' | 'recipient' | 'context'>,
   driver: SourceDriver,
   kind: PointKind,
   base?: Manifest,
 ): Promise<Manifest> {
-  const id = pointId(new Date(Date.now() + 1000 * ++points), kind)
+  const id = formatPointId(new Date(Date.now() + 1000 * ++backupCount), kind)
   const startedAt = new Date().toISOString()
   const { versions } = await driver.preflight(context)
-  const sink = createSink({ store, prefix: `holdfast/v1/bench/${id}/data/`, attempt: 1, recipients: [recipient], signal: context.signal })
+  const sink = createArtifactSink({
+    store,
+    prefix: `holdfast/v1/bench/${id}/data/`,
+    attempt: 1,
+    recipients: [recipient],
+    signal: context.signal,
+  })
   const request = { id, kind, attempt: 1, ...(base && { base }) }
   const snapshot = await driver.snapshot?.(context, request)
   const captured = await driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)

@@ -1,11 +1,11 @@
 /** Starts the quickstart's servers (two PostgreSQL sites, Temporal, a worker, DNS and S3) and adds the tables that the benchmarks need. */
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { createCleanup, type Stack, startStack } from '../quickstart/stack.ts'
-import { type Bench, orStopped } from './bench.ts'
+import { type Bench, raceWithAbort } from './bench.ts'
 
 const SMALL_TABLES = 200
 
-export async function benchStack(bench: Bench): Promise<Stack> {
+export async function startBenchStack(bench: Bench): Promise<Stack> {
   // Registered before the start, so that an interrupt also stops a partly started stack.
   const cleanup = createCleanup()
   bench.cleanup.add(cleanup.end)
@@ -19,15 +19,15 @@ export async function benchStack(bench: Bench): Promise<Stack> {
     { length: SMALL_TABLES },
     (_, at) => `create table small_${at} as select n, md5(n::text) from generate_series(1, 100) n`,
   )
-  await orStopped(primary.query(tables.join('; ')), bench.signal)
+  await raceWithAbort(primary.query(tables.join('; ')), bench.signal)
   return stack
 }
 
 /** Waits for a workflow result. Rejects on Ctrl-C, or if the worker exits, because the workflow could then never finish. */
-export function whileWorking<T>(stack: Stack, run: Promise<T>, signal: AbortSignal): Promise<T> {
+export function awaitWhileWorkerRuns<T>(stack: Stack, run: Promise<T>, signal: AbortSignal): Promise<T> {
   const ended = stack.workerEnded.then((code): never => {
     throw new Error(`the worker has ended with ${code}: see ${stack.dir}/worker.log`)
   })
   ended.catch(() => {})
-  return orStopped(Promise.race([run, ended]), signal)
+  return raceWithAbort(Promise.race([run, ended]), signal)
 }

@@ -6,37 +6,37 @@ import { fileURLToPath } from 'node:url'
 import { loadConfig } from '../../src/config/load.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
-import { type SeenPlaces, surveyPlaces } from '../../src/state/points.ts'
+import { type ListingCaches, listRecoveryPoints } from '../../src/state/points.ts'
 import { openServices } from '../../workers/services.ts'
 import { flagsOf } from '../node-flags.mjs'
 import type { Bench } from './bench.ts'
-import { makeManyPoints } from './many-points.ts'
-import { alternate } from './rounds.ts'
-import { compared } from './rows.ts'
+import { createLargeRepository } from './many-points.ts'
+import { measureInRounds } from './rounds.ts'
+import { buildComparisonRow } from './rows.ts'
 
 const ENTRY = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
-const AGAINST = 'find -printf, which lists the same files with their sizes and times, and reads none'
+const BASELINE_DESCRIPTION = 'find -printf, which lists the same files with their sizes and times, and reads none'
 
 export async function benchStatus(bench: Bench): Promise<void> {
   const { dir, say, signal, cleanup } = bench
   say('making a repository with 20,000 recovery points of 100 sources')
-  const configFile = await makeManyPoints(dir)
+  const configFile = await createLargeRepository(dir)
   const config = await loadConfig(configFile)
   const services = openServices(config)
   cleanup.add(() => services.close())
-  const seen: SeenPlaces = new Map()
+  const seen: ListingCaches = new Map()
   const status = [...flagsOf(ENTRY), ENTRY, '--config', configFile, 'status', '--repo-only']
   const list = ['-c', `find ${JSON.stringify(`${dir}/repository`)} -type f -printf '%p %s %T@\\n' > /dev/null`]
-  const { cpu } = await alternate(
+  const { cpu } = await measureInRounds(
     [
       { name: 'find', run: () => run({ program: 'sh', args: list }, { signal }) },
       { name: 'status', run: () => run({ program: process.execPath, args: status }, { signal, accept: [EXIT.ok, EXIT.degraded] }) },
-      { name: 'another look', run: () => surveyPlaces(services, config, undefined, seen) },
+      { name: 'another look', run: () => listRecoveryPoints(services, config, undefined, seen) },
     ],
     bench,
   )
   const row = (variant: string, name: string, limit: string, factor: number) =>
-    bench.add(compared({ name, against: AGAINST, limit }, cpu[variant] ?? [], cpu['find'] ?? [], { factor }))
+    bench.add(buildComparisonRow({ name, against: BASELINE_DESCRIPTION, limit }, cpu[variant] ?? [], cpu['find'] ?? [], { factor }))
   row('status', 'CPU of holdfast status, 20,000 recovery points', 'the start of Node, and one index of 10 MB that is read and verified', 10)
   row('another look', 'CPU of another look by holdfast serve', 'the listing; no object is read', 3)
 }

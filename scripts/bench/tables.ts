@@ -1,10 +1,10 @@
 /** Measures, in a database of 100 equal tables, the restore of a single table and a backup after a single table has changed. */
 import { join } from 'node:path'
-import type { RestoreChoice } from '../../src/drivers/driver.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/driver.ts'
 import type { Bench } from './bench.ts'
 import { DATABASE } from './names.ts'
-import { alternate, busyText, cpuText, type Variant } from './rounds.ts'
-import { compared, round } from './rows.ts'
+import { measureInRounds, formatBusyCores, formatCpuComparison, type Variant } from './rounds.ts'
+import { buildComparisonRow, round } from './rows.ts'
 import { startSource } from './source.ts'
 
 const TABLES = 100
@@ -21,11 +21,13 @@ export async function benchTables(bench: Bench): Promise<void> {
     { name: 'first', run: () => take(logical) },
     { name: 'next', run: takeNext },
   ]
-  const backups = await alternate(variants, { ...bench, servers })
+  const backups = await measureInRounds(variants, { ...bench, servers })
   const name = `logical backup after 1 of ${TABLES} tables changed`
-  const limit = `${cpuText(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table: only its rows tell that it has not changed`
+  const limit = `${formatCpuComparison(backups, 'next', 'first', bench.cores)}; pg_dump still reads every table: only its rows tell that it has not changed`
   bench.add(
-    compared({ name, against: 'the first backup', limit }, backups.seconds['next'] ?? [], backups.seconds['first'] ?? [], { factor: 0.4 }),
+    buildComparisonRow({ name, against: 'the first backup', limit }, backups.seconds['next'] ?? [], backups.seconds['first'] ?? [], {
+      factor: 0.4,
+    }),
   )
   bench.add({
     ...{ name: `${name}, bytes stored`, against: 'those of one table', limit: 'roles and definitions are stored each time' },
@@ -35,16 +37,16 @@ export async function benchTables(bench: Bench): Promise<void> {
   const dir = join(bench.dir, 'scratch', 'hf')
   const after = () => logical.destroy({ dir })
   bench.cleanup.add(after)
-  const restore = (name: string, choice: RestoreChoice): Variant => ({
+  const restore = (name: string, choice: DriverRestoreOptions): Variant => ({
     name,
     after,
     run: () => logical.restore(context, next, artifacts, { dir, choice }),
   })
-  const restores = await alternate([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
+  const restores = await measureInRounds([restore('all', {}), restore('one', { tables: ['orders_7'] })], bench)
   const about = {
     name: `restore of 1 of ${TABLES} tables`,
     against: 'the restore of all',
-    limit: `${busyText(restores, 'one', bench.cores)}; initdb, the start of a server, and the definitions of all tables`,
+    limit: `${formatBusyCores(restores, 'one', bench.cores)}; initdb, the start of a server, and the definitions of all tables`,
   }
-  bench.add(compared(about, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))
+  bench.add(buildComparisonRow(about, restores.seconds['one'] ?? [], restores.seconds['all'] ?? [], { factor: 0.1 }))
 }

@@ -8,21 +8,21 @@ import { chmod, mkdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { generateSigningKey } from '../../src/catalog/signing.ts'
 import { run } from '../../src/process/run.ts'
-import { makeCertificate } from '../toolbox/certificate.ts'
+import { createCertificate } from '../toolbox/certificate.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { sampleConfig } from './sample-config.ts'
 
 /** Atomically creates `<folder>/made` with the secrets and holdfast.yaml, unless it exists. Returns its path. */
-export async function makeKeys(folder: string, names = ['DNS:s3', 'DNS:localhost', 'IP:127.0.0.1']): Promise<string> {
+export async function generateSampleKeys(folder: string, names = ['DNS:s3', 'DNS:localhost', 'IP:127.0.0.1']): Promise<string> {
   const made = join(folder, 'made')
   if (existsSync(made)) return made
-  const fresh = join(folder, 'making')
-  await rm(fresh, { recursive: true, force: true })
-  await mkdir(join(fresh, 'tls'), { recursive: true })
-  const secret = (name: string, value: string) => writeFile(join(fresh, name), value, { mode: 0o600 })
+  const staging = join(folder, 'making')
+  await rm(staging, { recursive: true, force: true })
+  await mkdir(join(staging, 'tls'), { recursive: true })
+  const secret = (name: string, value: string) => writeFile(join(staging, name), value, { mode: 0o600 })
 
-  await makeCertificate(join(fresh, 'tls'), names)
-  const identity = join(fresh, 'identity.txt')
+  await createCertificate(join(staging, 'tls'), names)
+  const identity = join(staging, 'identity.txt')
   await run({ program: findProgram('age-keygen'), args: ['-o', identity] })
   const recipient = (await run({ program: findProgram('age-keygen'), args: ['-y', identity] })).stdout.trim()
   const signing = generateSigningKey()
@@ -33,20 +33,20 @@ export async function makeKeys(folder: string, names = ['DNS:s3', 'DNS:localhost
   await secret('pg-password', password)
   await secret('pgbackrest-passphrase', randomBytes(24).toString('hex'))
   await secret('connection', `host=east port=5432 user=postgres dbname=shop password=${password}`)
-  await writeFile(join(fresh, 'holdfast.yaml'), sampleConfig({ keys: made, recipient, publicKey: signing.publicKey }))
+  await writeFile(join(staging, 'holdfast.yaml'), sampleConfig({ keys: made, recipient, publicKey: signing.publicKey }))
   // The PostgreSQL OS user may traverse the directories to read the CA certificate, but cannot read the secrets.
   for (const [path, mode] of [
-    [fresh, 0o711],
-    [join(fresh, 'tls'), 0o711],
-    [join(fresh, 'tls', 'ca.pem'), 0o644],
-    [join(fresh, 'tls', 'ca.key'), 0o600],
+    [staging, 0o711],
+    [join(staging, 'tls'), 0o711],
+    [join(staging, 'tls', 'ca.pem'), 0o644],
+    [join(staging, 'tls', 'ca.key'), 0o600],
   ] as const)
     await chmod(path, mode)
-  await rename(fresh, made)
+  await rename(staging, made)
   return made
 }
 
 if (import.meta.main) {
   const [folder = '/keys'] = process.argv.slice(2)
-  process.stdout.write(`keys and holdfast.yaml are in ${await makeKeys(folder)}\n`)
+  process.stdout.write(`keys and holdfast.yaml are in ${await generateSampleKeys(folder)}\n`)
 }

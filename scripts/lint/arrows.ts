@@ -1,9 +1,9 @@
 /** The rules from CONTRIBUTING.md on which folder may import which. */
 import { builtinModules } from 'node:module'
 import { posix } from 'node:path'
-import type { Import } from './imports.ts'
+import type { SourceImport } from './imports.ts'
 
-interface Rule {
+interface ImportRule {
   /** Folder of the importing file. The longest matching folder applies. */
   from: string
   /** Folders that it may import. */
@@ -18,9 +18,9 @@ const NODE = `node:|(?:${builtinModules.join('|')})$`
 const NO_TEMPORAL = /^@temporalio\//
 
 /** These folders must not import Temporal, so that they can be used and tested without it. */
-const ENGINES = ['drivers', 'storage', 'pipeline', 'process', 'catalog', 'failover', 'copy-back', 'config', 'notify', 'wal']
+const TEMPORAL_FREE_FOLDERS = ['drivers', 'storage', 'pipeline', 'process', 'catalog', 'failover', 'copy-back', 'config', 'notify', 'wal']
 
-export const RULES: readonly Rule[] = [
+export const RULES: readonly ImportRule[] = [
   { from: 'src/core', may: ['src/core'], never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$))`) },
   { from: 'src/contract', may: ['src/contract', 'src/core'], never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`) },
   {
@@ -29,7 +29,7 @@ export const RULES: readonly Rule[] = [
     types: ['activities'],
     never: new RegExp(`^(?:${NODE}|@temporalio/(?!common$|workflow$))`),
   },
-  ...ENGINES.map((name) => ({ from: `src/${name}`, may: ['src'], never: NO_TEMPORAL })),
+  ...TEMPORAL_FREE_FOLDERS.map((name) => ({ from: `src/${name}`, may: ['src'], never: NO_TEMPORAL })),
   { from: 'src', may: ['src'] },
   { from: 'activities', may: ['activities', 'src'] },
   { from: 'workers', may: ['workers', 'activities', 'workflows', 'src'] },
@@ -38,21 +38,21 @@ export const RULES: readonly Rule[] = [
 ]
 
 /** Returns a message if the import violates a rule, otherwise undefined. */
-export function violation(file: string, { specifier, typeOnly }: Import): string | undefined {
-  const rule = RULES.filter(({ from }) => within(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
+export function checkImport(file: string, { specifier, typeOnly }: SourceImport): string | undefined {
+  const rule = RULES.filter(({ from }) => isWithin(file, from)).sort((a, b) => b.from.length - a.from.length)[0]
   if (!rule) return undefined
-  const target = targetOf(file, specifier)
+  const target = resolveImport(file, specifier)
   if (target === undefined) return rule.never?.test(specifier) ? `${rule.from} never imports ${specifier}` : undefined
-  if (rule.may.some((folder) => within(target, folder))) return undefined
-  if (!rule.types?.some((folder) => within(target, folder))) return `${rule.from} may not import ${target}: only ${rule.may.join(', ')}`
+  if (rule.may.some((folder) => isWithin(target, folder))) return undefined
+  if (!rule.types?.some((folder) => isWithin(target, folder))) return `${rule.from} may not import ${target}: only ${rule.may.join(', ')}`
   return typeOnly ? undefined : `${rule.from} may import only types of ${target}: write "import type"`
 }
 
 /** Returns the path of the imported file relative to the project root, or undefined for a package. */
-export function targetOf(file: string, specifier: string): string | undefined {
+export function resolveImport(file: string, specifier: string): string | undefined {
   return specifier.startsWith('.') ? posix.join(posix.dirname(file), specifier) : undefined
 }
 
-function within(path: string, folder: string): boolean {
+function isWithin(path: string, folder: string): boolean {
   return path.startsWith(`${folder}/`)
 }

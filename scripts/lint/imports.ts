@@ -1,7 +1,7 @@
 /** Lists the imports of a TypeScript source, and whether each remains after Node strips the types. */
 import { type ModuleItem, parseSync } from '@swc/core'
 
-export interface Import {
+export interface SourceImport {
   /** As written: `../src/core/errors.ts`, `node:fs`, `zod`. */
   specifier: string
   line: number
@@ -10,15 +10,15 @@ export interface Import {
 }
 
 /** Returns the static imports and re-exports in source order, followed by the dynamic imports. */
-export function importsOf(source: string): Import[] {
+export function parseImports(source: string): SourceImport[] {
   const module = parseSync(source, { syntax: 'typescript', target: 'esnext' })
-  const found = [...module.body.flatMap(declared), ...dynamic(module)]
-  return found.map(({ specifier, typeOnly }) => ({ specifier, typeOnly, line: lineOf(source, specifier) }))
+  const found = [...module.body.flatMap(findStaticImports), ...findDynamicImports(module)]
+  return found.map(({ specifier, typeOnly }) => ({ specifier, typeOnly, line: findLineNumber(source, specifier) }))
 }
 
-type Found = Omit<Import, 'line'>
+type ImportWithoutLine = Omit<SourceImport, 'line'>
 
-function declared(item: ModuleItem): Found[] {
+function findStaticImports(item: ModuleItem): ImportWithoutLine[] {
   if (item.type === 'ImportDeclaration') return [{ specifier: item.source.value, typeOnly: item.typeOnly }]
   if (item.type === 'ExportAllDeclaration')
     return [{ specifier: item.source.value, typeOnly: 'typeOnly' in item && item.typeOnly === true }]
@@ -27,8 +27,8 @@ function declared(item: ModuleItem): Found[] {
 }
 
 /** Finds `import('…')` calls at any depth. An `import('…')` in a type is a different AST node and is ignored. */
-function dynamic(node: unknown): Found[] {
-  if (Array.isArray(node)) return node.flatMap(dynamic)
+function findDynamicImports(node: unknown): ImportWithoutLine[] {
+  if (Array.isArray(node)) return node.flatMap(findDynamicImports)
   if (typeof node !== 'object' || node === null) return []
   const {
     type,
@@ -40,10 +40,10 @@ function dynamic(node: unknown): Found[] {
     type === 'CallExpression' && callee?.type === 'Import' && first?.type === 'StringLiteral'
       ? [{ specifier: first.value ?? '', typeOnly: false }]
       : []
-  return [...own, ...Object.values(node).flatMap(dynamic)]
+  return [...own, ...Object.values(node).flatMap(findDynamicImports)]
 }
 
-function lineOf(source: string, specifier: string): number {
+function findLineNumber(source: string, specifier: string): number {
   const at = Math.max(source.indexOf(`'${specifier}'`), source.indexOf(`"${specifier}"`))
   return source.slice(0, Math.max(at, 0)).split('\n').length
 }

@@ -8,12 +8,12 @@ import type { S3Server } from '../toolbox/s3.ts'
 import type { TemporalServer } from '../toolbox/temporal.ts'
 import { RECORD, STANZA, ZONE } from './names.ts'
 
-export interface Configuration {
+export interface AdjustableConfig {
   repositories: Record<string, object>
   sources: Record<string, object>
 }
 
-export interface ConfigParts {
+export interface QuickstartConfigInputs {
   dir: string
   s3: S3Server
   dns: DnsServer
@@ -31,7 +31,7 @@ export interface ConfigParts {
 }
 
 /** Returns the configuration as YAML. `adjust` may modify it before it is serialized. */
-export function configText(parts: ConfigParts, adjust: (config: Configuration) => void = () => {}): string {
+export function renderQuickstartConfig(parts: QuickstartConfigInputs, adjust: (config: AdjustableConfig) => void = () => {}): string {
   const { dir, s3, dns, pair, temporal } = parts
   const file = (path: string) => `\${file:${path}}`
   const common = {

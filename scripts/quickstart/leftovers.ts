@@ -4,7 +4,7 @@ import { readdir, readFile, readlink } from 'node:fs/promises'
 import { join } from 'node:path'
 
 /** Returns the PID of every postmaster that the run's supervisors started. Call it before the directory is removed. */
-export async function serversOf(dir: string): Promise<Set<string>> {
+export async function readPostmasterPids(dir: string): Promise<Set<string>> {
   const logs = await Promise.all(
     ['east', 'west'].map((site) => readFile(join(dir, 'pair', site, 'supervisor.log'), 'utf8').catch(() => '')),
   )
@@ -12,12 +12,12 @@ export async function serversOf(dir: string): Promise<Set<string>> {
 }
 
 /** Returns one description per remaining resource. */
-export async function leftovers(dir: string, servers: Set<string>): Promise<string[]> {
-  return [...(existsSync(dir) ? [`folder ${dir}`] : []), ...(await processes(dir)), ...(await sharedMemory(servers))]
+export async function findLeftovers(dir: string, servers: Set<string>): Promise<string[]> {
+  return [...(existsSync(dir) ? [`folder ${dir}`] : []), ...(await findProcesses(dir)), ...(await findSharedMemory(servers))]
 }
 
 /** Finds processes whose working directory or command line refers to `dir`. */
-async function processes(dir: string): Promise<string[]> {
+async function findProcesses(dir: string): Promise<string[]> {
   const found: string[] = []
   for (const pid of (await readdir('/proc')).filter((name) => /^\d+$/.test(name) && Number(name) !== process.pid)) {
     const [cwd, command] = await Promise.all([
@@ -30,7 +30,7 @@ async function processes(dir: string): Promise<string[]> {
 }
 
 /** Finds System V shared memory segments that the given PIDs created. A server that is killed cannot remove its segment. */
-async function sharedMemory(servers: Set<string>): Promise<string[]> {
+async function findSharedMemory(servers: Set<string>): Promise<string[]> {
   const text = await readFile('/proc/sysvipc/shm', 'utf8').catch(() => '')
   const rows = text.split('\n').map((line) => line.trim().split(/\s+/))
   return rows.filter((row) => servers.has(row[4] ?? '')).map((row) => `shared memory ${row[1]}`)

@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
-import type { Session } from './session.ts'
+import type { QuickstartSession } from './session.ts'
 import { DATABASE } from './names.ts'
 
 const PROCEDURE = `
@@ -24,14 +24,14 @@ const PROCEDURE = `
  * Creates the table and procedure for the load, and waits until the standby has them. A failback cannot export objects that exist only on
  * the old primary.
  */
-export async function prepareLoad({ primary, standby }: Session): Promise<void> {
+export async function prepareLoad({ primary, standby }: QuickstartSession): Promise<void> {
   await primary.query(PROCEDURE)
-  const there = async () => (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
-  await until(there, { timeoutMs: 60_000, what: 'the standby to have the procedure' })
+  const hasProcedure = async () => (await standby.query("select to_regproc('work_long') is not null as there"))[0]?.['there'] === true
+  await until(hasProcedure, { timeoutMs: 60_000, what: 'the standby to have the procedure' })
 }
 
 /** Starts pgbench and the procedure on the primary. Both exit when that server stops. */
-export async function startLoad(session: Session): Promise<{ stop(): Promise<void> }> {
+export async function startLoad(session: QuickstartSession): Promise<{ stop(): Promise<void> }> {
   const { primary, stack } = session
   const target = ['-h', primary.config.address, '-p', String(primary.config.port), '-U', 'postgres']
   const clients = await startDaemon(

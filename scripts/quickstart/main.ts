@@ -2,31 +2,31 @@
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { messageOf } from '../../src/core/errors.ts'
-import { causesOf } from '../causes.ts'
+import { formatErrorChain } from '../causes.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { PAIR } from '../toolbox/programs.ts'
-import { logTail, type PostgresVersion, reachableFolder } from '../toolbox/postgres.ts'
-import { leftovers, serversOf } from './leftovers.ts'
-import { signInToken, startPage } from './page.ts'
-import { emptyReport, shortcomings, table } from './report.ts'
-import type { Session } from './session.ts'
+import { logTail, type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgres.ts'
+import { findLeftovers, readPostmasterPids } from './leftovers.ts'
+import { createSignInToken, startPage } from './page.ts'
+import { emptyReport, findUnmetExpectations, formatSteps } from './report.ts'
+import type { QuickstartSession } from './session.ts'
 import { createCleanup, type Stack, startStack } from './stack.ts'
-import { apply, backupSources, load, mistake, prove } from './steps-backup.ts'
+import { applySchedules, backupSources, loadData, recoverFromMistake, verifyBackups } from './steps-backup.ts'
 import { failBack } from './steps-failback.ts'
 import { crashAndFailOver } from './steps-failover.ts'
-import { everySource, restoreInPlace } from './steps-sources.ts'
+import { exerciseSampleSources, restoreInPlace } from './steps-sources.ts'
 import { SAMPLES } from '../sources/samples.ts'
 
 const USAGE = 'npm run quickstart [-- --all] [--[no-]keep] [--until N] [--scale N] [--json FILE] [--postgres VERSION] [--in-place]'
 const started = Date.now()
 const say = (line: string) => void process.stdout.write(`${((Date.now() - started) / 1000).toFixed(0).padStart(4)} s  ${line}\n`)
 
-const STEPS: { name: string; act: (session: Session) => Promise<string> }[] = [
-  { name: 'load', act: load },
-  { name: 'apply', act: apply },
+const STEPS: { name: string; act: (session: QuickstartSession) => Promise<string> }[] = [
+  { name: 'load', act: loadData },
+  { name: 'apply', act: applySchedules },
   { name: 'backup', act: backupSources },
-  { name: 'verifyRestore', act: prove },
-  { name: 'pointInTimeRecovery', act: mistake },
+  { name: 'verifyRestore', act: verifyBackups },
+  { name: 'pointInTimeRecovery', act: recoverFromMistake },
   { name: 'failover', act: crashAndFailOver },
   { name: 'failback', act: failBack },
 ]
@@ -68,10 +68,10 @@ async function main(): Promise<number> {
   })
   interrupted.catch(() => {})
   const report = emptyReport()
-  const dir = await reachableFolder('holdfast-quickstart-')
+  const dir = await createAccessibleTempDir('holdfast-quickstart-')
   let starting: Promise<unknown> = Promise.resolve()
-  let lookAround: (() => Promise<void>) | undefined
-  const whole = runSteps({
+  let announcePage: (() => Promise<void>) | undefined
+  const allSteps = runSteps({
     report,
     cleanup,
     signal: abort.signal,
@@ -85,24 +85,24 @@ async function main(): Promise<number> {
       starting = start
     },
     onPage: (stack, url) => {
-      lookAround = async () => {
+      announcePage = async () => {
         // After the failback, the readiness of the group is unknown until its next scheduled check.
         for (const group of Object.keys(stack.config.failoverGroups)) {
           const run = { taskQueue: 'holdfast', workflowId: `evaluateReadiness/${group}/quickstart`, args: [{ group }] }
           await stack.client.workflow.start('evaluateReadiness', run)
         }
-        say(`To back up, restore and fail over on the page, sign in with this token: ${await signInToken(stack)}`)
+        say(`To back up, restore and fail over on the page, sign in with this token: ${await createSignInToken(stack)}`)
         say(`Everything stays up until you press Ctrl-C. Look around at ${url}`)
       }
     },
   })
-  whole.catch(() => {})
+  allSteps.catch(() => {})
   let wasKept = false
   try {
-    await Promise.race([whole, interrupted])
+    await Promise.race([allSteps, interrupted])
     if (values.keep && !abort.signal.aborted) {
       wasKept = true
-      await lookAround?.()
+      await announcePage?.()
       await interrupted.catch(() => {})
     }
   } catch (error) {
@@ -112,21 +112,21 @@ async function main(): Promise<number> {
   say('stopping')
   // Wait for a start that is still in progress, so that no server comes up after the cleanup.
   await Promise.allSettled([starting])
-  const servers = await serversOf(dir)
+  const servers = await readPostmasterPids(dir)
   await cleanup.end()
-  const left = await leftovers(dir, servers)
+  const left = await findLeftovers(dir, servers)
   report.steps.push({ name: 'clean', ok: left.length === 0, seconds: 0, detail: left.length === 0 ? 'nothing is left' : left.join('; ') })
-  const wrong = shortcomings(report)
-  report.ok = wrong.length === 0
+  const failures = findUnmetExpectations(report)
+  report.ok = failures.length === 0
   process.stdout.write(
-    `\n${table(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To look around at the end: npm run quickstart -- --keep'}` : `Failed:\n- ${wrong.join('\n- ')}`}\n`,
+    `\n${formatSteps(report.steps)}\n\n${report.ok ? `Everything passed.${values.keep ? '' : ' To look around at the end: npm run quickstart -- --keep'}` : `Failed:\n- ${failures.join('\n- ')}`}\n`,
   )
   if (values.json) await writeFile(values.json, `${JSON.stringify(report, null, 2)}\n`)
   return abort.signal.aborted && !wasKept ? 130 : report.ok ? 0 : 1
 }
 
-interface Run {
-  report: Session['report']
+interface QuickstartRun {
+  report: QuickstartSession['report']
   cleanup: ReturnType<typeof createCleanup>
   signal: AbortSignal
   dir: string
@@ -141,7 +141,19 @@ interface Run {
   onPage(stack: Stack, url: string): void
 }
 
-async function runSteps({ report, cleanup, signal, dir, last, scale, all, inPlace, version, onStart, onPage }: Run): Promise<void> {
+async function runSteps({
+  report,
+  cleanup,
+  signal,
+  dir,
+  last,
+  scale,
+  all,
+  inPlace,
+  version,
+  onStart,
+  onPage,
+}: QuickstartRun): Promise<void> {
   const timed = async (name: string, act: () => Promise<string>): Promise<void> => {
     signal.throwIfAborted()
     const from = Date.now()
@@ -150,7 +162,7 @@ async function runSteps({ report, cleanup, signal, dir, last, scale, all, inPlac
       row.detail = await act()
       row.ok = true
     } catch (error) {
-      row.detail = causesOf(error)
+      row.detail = formatErrorChain(error)
       throw error
     } finally {
       row.seconds = (Date.now() - from) / 1000
@@ -158,7 +170,7 @@ async function runSteps({ report, cleanup, signal, dir, last, scale, all, inPlac
       say(`${row.ok ? '✔' : '✘'} ${name}: ${row.detail}`)
     }
   }
-  let session: Session | undefined
+  let session: QuickstartSession | undefined
   const start = timed('start', async () => {
     await ensureToolbox({ ...(!all && { only: PAIR }), progress: say, signal })
     const stack = await startStack(say, cleanup, signal, { dir, version, samples: all ? Object.entries(SAMPLES) : [] })
@@ -180,16 +192,16 @@ async function runSteps({ report, cleanup, signal, dir, last, scale, all, inPlac
   await start
   const steps = [
     ...STEPS,
-    ...(all ? [{ name: 'sources', act: everySource }] : []),
+    ...(all ? [{ name: 'sources', act: exerciseSampleSources }] : []),
     ...(inPlace ? [{ name: 'restore', act: restoreInPlace }] : []),
   ]
   for (const [index, step] of steps.entries()) {
     if (!session || index + 2 > last) return
     const now = session
-    const lost = now.stack.workerEnded.then(async (code) => {
+    const workerFailure = now.stack.workerEnded.then(async (code) => {
       throw new Error(`the worker ended with ${code}: ${await logTail(`${now.stack.dir}/worker.log`)}`)
     })
-    lost.catch(() => {})
-    await timed(step.name, () => Promise.race([step.act(now), lost]))
+    workerFailure.catch(() => {})
+    await timed(step.name, () => Promise.race([step.act(now), workerFailure]))
   }
 }

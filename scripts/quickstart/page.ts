@@ -21,5 +21,5 @@ export async function startPage({ dir, configFile, onStop }: Pick<Stack, 'dir' |
 }
 
 /** Creates an admin token, so that the user can try out the page at the end of the run. */
-export const signInToken = ({ config }: Pick<Stack, 'config'>): Promise<string> =>
+export const createSignInToken = ({ config }: Pick<Stack, 'config'>): Promise<string> =>
   createToken(config.access.tokensFile, { name: 'quickstart', role: 'admin' })

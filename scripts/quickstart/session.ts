@@ -8,14 +8,14 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import { type Daemon, startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
-import type { Report } from './report.ts'
-import type { Say, Stack } from './stack.ts'
+import type { QuickstartReport } from './report.ts'
+import type { LogLine, Stack } from './stack.ts'
 import { DATABASE, RECORD } from './names.ts'
 
-export interface Session {
+export interface QuickstartSession {
   stack: Stack
-  report: Report
-  say: Say
+  report: QuickstartReport
+  say: LogLine
   signal: AbortSignal
   scale: number
   writerLog: string
@@ -29,7 +29,7 @@ export interface Session {
  * Starts the writer process. By default it inserts about 1,000 rows per second, with IDs from `first` on, and logs the outcome of each
  * write.
  */
-export async function startWriter(session: Session, { first = 1, pauseMs = 3 } = {}): Promise<void> {
+export async function startWriter(session: QuickstartSession, { first = 1, pauseMs = 3 } = {}): Promise<void> {
   const { stack } = session
   const options = {
     dns: stack.dns.server,
@@ -51,7 +51,7 @@ export async function startWriter(session: Session, { first = 1, pauseMs = 3 } =
 
 /** Runs a workflow and returns its result. Throws if the workflow fails. */
 export async function runWorkflow<T extends WorkflowType>(
-  session: Session,
+  session: QuickstartSession,
   type: T,
   input: WorkflowInput<T>,
   id = `${type}-${Date.now()}`,
@@ -60,10 +60,10 @@ export async function runWorkflow<T extends WorkflowType>(
 }
 
 /** Waits for the result of a workflow. Throws with the reason if the workflow pauses for an operator. */
-export async function resultOf<T>(handle: WorkflowHandle): Promise<T> {
+export async function awaitUnattendedResult<T>(handle: WorkflowHandle): Promise<T> {
   const result = handle.result() as Promise<T>
   let ended = false
-  const parked = until(
+  const operatorWatch = until(
     async () => {
       const { awaiting } = (await handle.query(viewQuery)) as RunView
       if (awaiting) throw new Error(`the run waits for an operator: ${awaiting.what}: ${awaiting.why}`)
@@ -72,16 +72,16 @@ export async function resultOf<T>(handle: WorkflowHandle): Promise<T> {
     { timeoutMs: 1_800_000, everyMs: 500, what: 'the run to end' },
   )
   try {
-    return await Promise.race([result, parked.then(() => result)])
+    return await Promise.race([result, operatorWatch.then(() => result)])
   } finally {
     ended = true
     result.catch(() => {})
-    parked.catch(() => {})
+    operatorWatch.catch(() => {})
   }
 }
 
 /** Returns all IDs in the writer's table on the given site. */
-export async function presentIds(site: PairSite): Promise<Set<number>> {
+export async function readWrittenIds(site: PairSite): Promise<Set<number>> {
   const rows = await site.query('select array_agg(id)::text as ids from writes')
   const text = String(rows[0]?.['ids'] ?? '{}')
   return new Set(text.slice(1, -1).split(',').filter(Boolean).map(Number))

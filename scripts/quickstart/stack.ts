@@ -15,10 +15,10 @@ import { type DnsServer, startDns } from '../toolbox/dns.ts'
 import { findProgram } from '../toolbox/find.ts'
 import { createPair, type Pair } from '../toolbox/pair.ts'
 import { createStanza, writePgbackrestConfig } from '../toolbox/pgbackrest.ts'
-import { type PostgresVersion, reachableFolder } from '../toolbox/postgres.ts'
+import { type PostgresVersion, createAccessibleTempDir } from '../toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
-import { type Configuration, configText } from './config-text.ts'
+import { type AdjustableConfig, renderQuickstartConfig } from './config-text.ts'
 import { DATABASE, STANZA, ZONE } from './names.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 
@@ -40,21 +40,21 @@ export interface Stack {
   onStop(what: () => Promise<void>): void
 }
 
-export type Say = (line: string) => void
+export type LogLine = (line: string) => void
 
 /**
  * Creates a stack of cleanup actions. `end` runs them once in reverse order, including actions that are added while it runs. Failures are
  * logged to stderr.
  */
 export function createCleanup() {
-  const todo: (() => Promise<void>)[] = []
+  const actions: (() => Promise<void>)[] = []
   let ending: Promise<void> | undefined
   return {
-    add: (what: () => Promise<void>) => void todo.push(what),
+    add: (what: () => Promise<void>) => void actions.push(what),
     end: () => {
       ending ??= (async () => {
-        while (todo.length > 0)
-          await todo
+        while (actions.length > 0)
+          await actions
             .pop()?.()
             .catch((error: Error) => process.stderr.write(`stop: ${error.message}\n`))
       })()
@@ -74,11 +74,11 @@ export interface StackOptions {
   /** True by default. Without a worker, `workerEnded` never settles. */
   hasWorker?: boolean
   /** Changes holdfast.yaml before it is written. */
-  adjust?: (config: Configuration) => void
+  adjust?: (config: AdjustableConfig) => void
 }
 
-export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal, options: StackOptions = {}): Promise<Stack> {
-  const dir = options.dir ?? (await reachableFolder('holdfast-quickstart-'))
+export async function startStack(say: LogLine, cleanup: Cleanup, signal: AbortSignal, options: StackOptions = {}): Promise<Stack> {
+  const dir = options.dir ?? (await createAccessibleTempDir('holdfast-quickstart-'))
   cleanup.add(() => rm(dir, { recursive: true, force: true, maxRetries: 5 }))
   // Keep all temporary directories inside `dir`, so that leftovers can be found in one place.
   process.env['TMPDIR'] = join(dir, 'tmp')
@@ -124,7 +124,7 @@ export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal
       repo: {
         type: 's3',
         bucket: 'backups',
-        endpoint: byName(s3.endpoint),
+        endpoint: withHostName(s3.endpoint),
         caFile: s3.caFile,
         accessKeyId: s3.accessKeyId,
         secretAccessKey: s3.secretAccessKey,
@@ -158,7 +158,7 @@ export async function startStack(say: Say, cleanup: Cleanup, signal: AbortSignal
 }
 
 /** Replaces the IP address with `localhost`, because pgBackRest matches a certificate only against host names. */
-const byName = (endpoint: string) => endpoint.replace('127.0.0.1', 'localhost')
+const withHostName = (endpoint: string) => endpoint.replace('127.0.0.1', 'localhost')
 
 type ConfigParts = Pick<Stack, 's3' | 'dns' | 'pair' | 'temporal' | 'samples'>
 
@@ -180,7 +180,7 @@ async function writeConfig(dir: string, parts: ConfigParts, adjust: StackOptions
     tsigFile: await secret('tsig', parts.dns.key.secret),
     connectionFile: await secret('connection', parts.pair.primary.connection()),
   }
-  const text = configText({ dir, recipient, identityFile, publicKey: signing.publicKey, ...parts, ...files }, adjust)
+  const text = renderQuickstartConfig({ dir, recipient, identityFile, publicKey: signing.publicKey, ...parts, ...files }, adjust)
   const scratch = join(dir, 'scratch')
   await mkdir(scratch)
   await chmod(scratch, 0o755)

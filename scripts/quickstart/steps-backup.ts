@@ -1,14 +1,14 @@
 /** Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator mistake. */
-import { copyBackCommand } from '../../src/core/commands.ts'
+import { formatCopyBackCommand } from '../../src/core/commands.ts'
 import { run } from '../../src/process/run.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
-import { runWorkflow, type Session, startWriter } from './session.ts'
+import { runWorkflow, type QuickstartSession, startWriter } from './session.ts'
 import { DATABASE } from './names.ts'
 import { awaitWrites } from './writer-log.ts'
 
-export async function load(session: Session): Promise<string> {
+export async function loadData(session: QuickstartSession): Promise<string> {
   const { primary } = session
   await fillDatabase(session)
   await startWriter(session)
@@ -18,7 +18,7 @@ export async function load(session: Session): Promise<string> {
 }
 
 /** Creates the pgbench tables, the writer's table and `price_list`, which a later step drops by mistake. */
-export async function fillDatabase(session: Session): Promise<void> {
+export async function fillDatabase(session: QuickstartSession): Promise<void> {
   const { primary, scale } = session
   const { address, port } = primary.config
   session.say(`pgbench -i at scale ${scale}`)
@@ -32,7 +32,7 @@ export async function fillDatabase(session: Session): Promise<void> {
   )
 }
 
-export async function apply(session: Session): Promise<string> {
+export async function applySchedules(session: QuickstartSession): Promise<string> {
   const { stack } = session
   await registerSearchAttributes(stack.client)
   const changes = await reconcileSchedules(stack.client, stack.config, { dryRun: false })
@@ -41,7 +41,7 @@ export async function apply(session: Session): Promise<string> {
   return `${changes.create.length} schedules created; ${segment} archived`
 }
 
-export async function backupSources(session: Session): Promise<string> {
+export async function backupSources(session: QuickstartSession): Promise<string> {
   const taken: string[] = []
   for (const source of ['shop', 'shop-logical']) {
     session.say(`backup of ${source}`)
@@ -53,19 +53,26 @@ export async function backupSources(session: Session): Promise<string> {
   return taken.join(', ')
 }
 
-export async function prove(session: Session): Promise<string> {
-  const proved: string[] = []
+export async function verifyBackups(session: QuickstartSession): Promise<string> {
+  const summaries: string[] = []
   for (const { source, id } of session.report.backups) {
     session.say(`verifyRestore of ${source} ${id}`)
-    const proof = await runWorkflow(session, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' })
-    session.report.proofs.push({ source, id, depth: proof.depth, ok: proof.ok, assertions: proof.assertions, seconds: proof.seconds })
-    proved.push(`${source}: ${proof.passed} of ${proof.assertions} checks passed in ${proof.seconds.toFixed(1)} s`)
+    const verification = await runWorkflow(session, 'verifyRestore', { source, recoveryPoint: id, depth: 'full' })
+    session.report.proofs.push({
+      source,
+      id,
+      depth: verification.depth,
+      ok: verification.ok,
+      assertions: verification.assertions,
+      seconds: verification.seconds,
+    })
+    summaries.push(`${source}: ${verification.passed} of ${verification.assertions} checks passed in ${verification.seconds.toFixed(1)} s`)
   }
-  return proved.join('; ')
+  return summaries.join('; ')
 }
 
 /** Commits a DELETE and a DROP, recovers a new instance to the moment before them, and copies the two tables back. */
-export async function mistake(session: Session): Promise<string> {
+export async function recoverFromMistake(session: QuickstartSession): Promise<string> {
   const { primary } = session
   const countRows = async () =>
     Number((await primary.query('select (select count(*) from price_list) + (select count(*) from pgbench_branches) as n'))[0]?.['n'])
@@ -89,7 +96,7 @@ export async function mistake(session: Session): Promise<string> {
     rowsFound: found,
   }
   const tables = report.tables.map(({ name }) => name)
-  session.say(copyBackCommand('shop', report.instance, tables))
+  session.say(formatCopyBackCommand('shop', report.instance, tables))
   await runWorkflow(session, 'copyBack', { source: 'shop', instance: report.instance, tables, requestedBy: 'quickstart' })
   const back = await countRows()
   if (back !== expected) throw new Error(`the live database has ${back} of ${expected} rows after the copy-back`)

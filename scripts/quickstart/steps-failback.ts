@@ -4,16 +4,16 @@
 import { rename } from 'node:fs/promises'
 import type { FailbackReport } from '../../src/contract/failover.ts'
 import { awaitStreaming } from '../toolbox/pair.ts'
-import { presentIds, resultOf, type Session } from './session.ts'
-import { approveAs, awayFrom } from './steps-failover.ts'
-import { awaitWrites, missing, readLog } from './writer-log.ts'
+import { readWrittenIds, awaitUnattendedResult, type QuickstartSession } from './session.ts'
+import { approveAs, lostWalPaths } from './steps-failover.ts'
+import { awaitWrites, findMissingIds, readWriterLog } from './writer-log.ts'
 
-const WRITES = 10_000
+const WRITES_BEFORE_APPROVAL = 10_000
 
-export async function failBack(session: Session): Promise<string> {
+export async function failBack(session: QuickstartSession): Promise<string> {
   const { stack, report } = session
-  const home = session.standby
-  const { walDir, away } = awayFrom(home)
+  const oldPrimary = session.standby
+  const { walDir, away } = lostWalPaths(oldPrimary)
   await rename(away, walDir)
   const started = Date.now()
   const handle = await stack.client.workflow.start('failback', {
@@ -22,14 +22,16 @@ export async function failBack(session: Session): Promise<string> {
     args: [{ group: 'shop', reason: 'the old site is back', requestedBy: 'quickstart' }],
   })
   session.say(`failback: ${stack.temporal.uiUrl}/namespaces/default/workflows/failback-shop`)
-  await approveAs(handle, 'second-person', 'the standby streams', () => awaitWrites(session.writerLog, started, WRITES, 300_000))
-  const result = await resultOf<FailbackReport>(handle)
+  await approveAs(handle, 'second-person', 'the standby streams', () =>
+    awaitWrites(session.writerLog, started, WRITES_BEFORE_APPROVAL, 300_000),
+  )
+  const result = await awaitUnattendedResult<FailbackReport>(handle)
   session.standby = session.primary
-  session.primary = home
+  session.primary = oldPrimary
   await awaitWrites(session.writerLog, Date.now(), 50)
   const ended = Date.now()
-  const { acknowledged } = await readLog(session.writerLog, started, ended)
-  const lost = missing(acknowledged, await presentIds(session.primary))
+  const { acknowledged } = await readWriterLog(session.writerLog, started, ended)
+  const lost = findMissingIds(acknowledged, await readWrittenIds(session.primary))
   const seconds = (ended - started) / 1000
   report.failback = { method: result.method, seconds, acknowledged: acknowledged.size, lost: lost.length }
   if (report.failover)

@@ -7,13 +7,13 @@ import { approve, type RunView, viewQuery } from '../../src/contract/messages.ts
 import { until } from '../../src/process/wait.ts'
 import type { PairSite } from '../toolbox/pair.ts'
 import { prepareLoad, startLoad } from './load.ts'
-import { presentIds, resultOf, type Session } from './session.ts'
-import { awaitWrites, missing, readLog } from './writer-log.ts'
+import { readWrittenIds, awaitUnattendedResult, type QuickstartSession } from './session.ts'
+import { awaitWrites, findMissingIds, readWriterLog } from './writer-log.ts'
 
 /** Returns the site's WAL directory, and the path to which it is moved to simulate a lost disk. */
-export const awayFrom = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), away: join(site.dir, 'pg_wal.away') })
+export const lostWalPaths = (site: { dir: string }) => ({ walDir: join(site.dir, 'data', 'pg_wal'), away: join(site.dir, 'pg_wal.away') })
 
-export async function crashAndFailOver(session: Session): Promise<string> {
+export async function crashAndFailOver(session: QuickstartSession): Promise<string> {
   const { primary, standby, stack } = session
   const { temporal } = stack
   await prepareLoad(session)
@@ -26,7 +26,7 @@ export async function crashAndFailOver(session: Session): Promise<string> {
   })
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, Date.now(), 400)
-  const crashedAt = await crash(primary)
+  const crashedAt = await crashWithWalLoss(primary)
   session.say('the postmaster is killed; its log is out of reach')
 
   const handle = await stack.client.workflow.start('failover', {
@@ -45,29 +45,29 @@ export async function crashAndFailOver(session: Session): Promise<string> {
   })
   session.say(`failover: ${temporal.uiUrl}/namespaces/default/workflows/failover-shop`)
   await approveAs(handle, 'second-person', 'the primary is gone')
-  const result = await resultOf<FailoverReport>(handle)
+  const result = await awaitUnattendedResult<FailoverReport>(handle)
   await load.stop()
   session.primary = standby
   session.standby = primary
   const writesAgain = await awaitWrites(session.writerLog, Date.parse(result.firstGoodWrite.at), 100)
-  const told = await readLog(session.writerLog)
-  const before = await readLog(session.writerLog, 0, crashedAt + 10_000)
-  const lost = missing(told.acknowledged, await presentIds(session.primary))
+  const outcomes = await readWriterLog(session.writerLog)
+  const before = await readWriterLog(session.writerLog, 0, crashedAt + 10_000)
+  const lost = findMissingIds(outcomes.acknowledged, await readWrittenIds(session.primary))
   session.report.failover = {
     rtoSeconds: result.rtoSeconds,
     phases: result.phases,
     acknowledged: before.acknowledged.size,
     lost: lost.length,
     reportedLost: 0,
-    unknown: told.unknown.size,
+    unknown: outcomes.unknown.size,
     fenceProven: result.fenceProven,
   }
   return `RTO ${result.rtoSeconds.toFixed(1)} s, ${lost.length} acknowledged writes had not reached the standby, ${writesAgain} writes on the new primary`
 }
 
 /** Moves the WAL directory away and kills the server. Returns the time of the crash in milliseconds since the epoch. */
-export async function crash(site: PairSite): Promise<number> {
-  const { walDir, away } = awayFrom(site)
+export async function crashWithWalLoss(site: PairSite): Promise<number> {
+  const { walDir, away } = lostWalPaths(site)
   await rename(walDir, away)
   return killServer(site)
 }

@@ -2,18 +2,18 @@
  * Quickstart steps that back up, verify, destroy and restore a source in place: the sample sources with `--all`, the database with
  * `--in-place`.
  */
-import { type SourceRow, tellStory } from '../sources/story.ts'
-import { runWorkflow, type Session } from './session.ts'
+import { type RestoreScenarioResult, runRestoreScenario } from '../sources/story.ts'
+import { runWorkflow, type QuickstartSession } from './session.ts'
 
 let runs = 0
 
-export async function everySource(session: Session): Promise<string> {
-  const rows: SourceRow[] = []
+export async function exerciseSampleSources(session: QuickstartSession): Promise<string> {
+  const rows: RestoreScenarioResult[] = []
   session.report.sources = rows
   for (const [source, sample] of Object.entries(session.stack.samples)) {
     session.signal.throwIfAborted()
     session.say(`the story of ${source}`)
-    rows.push(await tellStory((type, input) => runWorkflow(session, type, input, `${type}-${source}-${++runs}`), source, sample))
+    rows.push(await runRestoreScenario((type, input) => runWorkflow(session, type, input, `${type}-${source}-${++runs}`), source, sample))
     const left = await sample.leftovers()
     if (left.length > 0) throw new Error(`left on ${source}: ${left.join(', ')}`)
   }
@@ -23,7 +23,7 @@ export async function everySource(session: Session): Promise<string> {
 }
 
 /** Restores the database in place. Only one table is compared, because the writer keeps changing its own table. */
-export async function restoreInPlace(session: Session): Promise<string> {
+export async function restoreInPlace(session: QuickstartSession): Promise<string> {
   const { primary } = session
   const prices = {
     driver: 'postgres-logical',
@@ -31,7 +31,7 @@ export async function restoreInPlace(session: Session): Promise<string> {
     change: async () => void (await primary.query('update price_list set price = 0')),
     destroy: async () => void (await primary.query('drop table price_list')),
   }
-  const row = await tellStory((type, input) => runWorkflow(session, type, input), 'shop-logical', prices)
+  const row = await runRestoreScenario((type, input) => runWorkflow(session, type, input), 'shop-logical', prices)
   session.report.sources = [...(session.report.sources ?? []), row]
   return `shop-logical ${row.restoredEqual ? 'equal' : 'DIFFERS'} in ${row.seconds.toFixed(0)} s`
 }

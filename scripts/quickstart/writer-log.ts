@@ -2,31 +2,31 @@
 import { readFile } from 'node:fs/promises'
 import { until } from '../../src/process/wait.ts'
 
-export interface Told {
+export interface WriteOutcomes {
   acknowledged: Set<number>
   unknown: Set<number>
   failed: number
 }
 
 /** Returns the outcomes logged between `from` and `to`, inclusive, in milliseconds since the epoch. */
-export async function readLog(file: string, from = 0, to = Number.MAX_SAFE_INTEGER): Promise<Told> {
-  const told: Told = { acknowledged: new Set(), unknown: new Set(), failed: 0 }
+export async function readWriterLog(file: string, from = 0, to = Number.MAX_SAFE_INTEGER): Promise<WriteOutcomes> {
+  const outcomes: WriteOutcomes = { acknowledged: new Set(), unknown: new Set(), failed: 0 }
   const text = await readFile(file, 'utf8').catch(() => '')
   for (const line of text.slice(0, text.lastIndexOf('\n') + 1).split('\n')) {
-    const [what, id, at] = line.split(' ')
+    const [outcome, id, at] = line.split(' ')
     if (Number(at) < from || Number(at) > to) continue
-    if (what === 'a') told.acknowledged.add(Number(id))
-    else if (what === 'u') told.unknown.add(Number(id))
-    else if (what === 'f') told.failed += 1
+    if (outcome === 'a') outcomes.acknowledged.add(Number(id))
+    else if (outcome === 'u') outcomes.unknown.add(Number(id))
+    else if (outcome === 'f') outcomes.failed += 1
   }
-  return told
+  return outcomes
 }
 
 /** Waits until `count` writes have been acknowledged since `since` (milliseconds since the epoch). Returns the actual number. */
 export async function awaitWrites(file: string, since: number, count: number, timeoutMs = 120_000): Promise<number> {
   return until(
     async () => {
-      const { acknowledged } = await readLog(file, since)
+      const { acknowledged } = await readWriterLog(file, since)
       return acknowledged.size >= count ? acknowledged.size : false
     },
     { timeoutMs, everyMs: 250, what: `${count} acknowledged writes` },
@@ -34,6 +34,6 @@ export async function awaitWrites(file: string, since: number, count: number, ti
 }
 
 /** Returns the acknowledged IDs that are missing from the table. */
-export function missing(acknowledged: Set<number>, present: Set<number>): number[] {
+export function findMissingIds(acknowledged: Set<number>, present: Set<number>): number[] {
   return [...acknowledged].filter((id) => !present.has(id))
 }

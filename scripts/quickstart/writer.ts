@@ -8,9 +8,9 @@
 import { createWriteStream } from 'node:fs'
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
-import { currentAddress } from '../../src/failover/route.ts'
+import { resolveCurrentAddress } from '../../src/failover/route.ts'
 
-interface Options {
+interface WriterOptions {
   dns: string
   name: string
   port: number
@@ -22,7 +22,7 @@ interface Options {
   first: number
 }
 
-const options = JSON.parse(process.argv[2] ?? '{}') as Options
+const options = JSON.parse(process.argv[2] ?? '{}') as WriterOptions
 const log = createWriteStream(options.log, { flags: 'a' })
 let stopping = false
 let next = options.first
@@ -31,10 +31,10 @@ for (const signal of ['SIGTERM', 'SIGINT'] as const)
     stopping = true
   })
 
-const record = (what: 'a' | 'f' | 'u', id: number): void => void log.write(`${what} ${id} ${Date.now()}\n`)
+const record = (outcome: 'a' | 'f' | 'u', id: number): void => void log.write(`${outcome} ${id} ${Date.now()}\n`)
 
-async function open(): Promise<pg.Client> {
-  const host = await currentAddress(options.name, options.dns)
+async function connect(): Promise<pg.Client> {
+  const host = await resolveCurrentAddress(options.name, options.dns)
   if (!host) throw new Error(`${options.name} does not resolve`)
   const client = new pg.Client({
     host,
@@ -53,16 +53,16 @@ async function open(): Promise<pg.Client> {
 /**
  * Returns true if the server rejected the write, for example because it is read-only. After any other error the write may have committed.
  */
-function isCertain(error: unknown): boolean {
+function isDefiniteFailure(error: unknown): boolean {
   const code = (error as { code?: string }).code ?? ''
   return /^(25006|42|23|0A|57P03)/.test(code)
 }
 
-async function loop(): Promise<void> {
+async function runClient(): Promise<void> {
   while (!stopping) {
     let client: pg.Client
     try {
-      client = await open()
+      client = await connect()
     } catch {
       await pause(50)
       continue
@@ -74,7 +74,7 @@ async function loop(): Promise<void> {
         record('a', id)
         if (options.pauseMs > 0) await pause(options.pauseMs)
       } catch (error) {
-        record(isCertain(error) ? 'f' : 'u', id)
+        record(isDefiniteFailure(error) ? 'f' : 'u', id)
         break
       }
     }
@@ -82,5 +82,5 @@ async function loop(): Promise<void> {
   }
 }
 
-await Promise.all(Array.from({ length: options.clients }, loop))
+await Promise.all(Array.from({ length: options.clients }, runClient))
 await new Promise<void>((resolve) => log.end(resolve))

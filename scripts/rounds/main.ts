@@ -2,16 +2,16 @@
 import { writeFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
-import { causesOf } from '../causes.ts'
+import { formatErrorChain } from '../causes.ts'
 import { prepareLoad } from '../quickstart/load.ts'
 import { emptyReport } from '../quickstart/report.ts'
-import type { Session } from '../quickstart/session.ts'
+import type { QuickstartSession } from '../quickstart/session.ts'
 import { createCleanup, startStack } from '../quickstart/stack.ts'
 import { fillDatabase } from '../quickstart/steps-backup.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { PAIR } from '../toolbox/programs.ts'
-import { randomOf } from './random.ts'
-import { playRound, type RoundReport } from './round.ts'
+import { createRandom } from './random.ts'
+import { runRound, type RoundReport } from './round.ts'
 import { addBallast, addSlowSources } from './slow-backups.ts'
 
 const USAGE = 'npm run rounds [-- --rounds 20] [--seed N] [--scale 5] [--pause MS] [--json FILE]'
@@ -54,21 +54,21 @@ async function main(): Promise<number> {
   stopped.catch(() => {})
   const cleanup = createCleanup()
   const reports: RoundReport[] = []
-  let broken: string | undefined
+  let failure: string | undefined
   say(`${rounds} rounds, seed ${seed}`)
   try {
-    await Promise.race([stopped, playAll({ rounds, seed, scale, pauseMs, cleanup, signal: abort.signal, reports })])
+    await Promise.race([stopped, runRounds({ rounds, seed, scale, pauseMs, cleanup, signal: abort.signal, reports })])
   } catch (error) {
-    broken = causesOf(error)
-    say(`round ${reports.length + 1}: ${broken}`)
+    failure = formatErrorChain(error)
+    say(`round ${reports.length + 1}: ${failure}`)
   }
   await cleanup.end()
-  if (values.json) await writeFile(values.json, `${JSON.stringify({ seed, rounds: reports, broken }, null, 2)}\n`)
-  say(broken ? `${reports.length} of ${rounds} rounds kept every promise; again: --seed ${seed}` : 'every promise was kept in every round')
-  return broken ? 1 : 0
+  if (values.json) await writeFile(values.json, `${JSON.stringify({ seed, rounds: reports, broken: failure }, null, 2)}\n`)
+  say(failure ? `${reports.length} of ${rounds} rounds kept every promise; again: --seed ${seed}` : 'every promise was kept in every round')
+  return failure ? 1 : 0
 }
 
-interface Play {
+interface RoundsRun {
   rounds: number
   seed: number
   scale: number
@@ -79,25 +79,25 @@ interface Play {
   reports: RoundReport[]
 }
 
-async function playAll({ rounds, seed, scale, pauseMs, cleanup, signal, reports }: Play): Promise<void> {
+async function runRounds({ rounds, seed, scale, pauseMs, cleanup, signal, reports }: RoundsRun): Promise<void> {
   await ensureToolbox({ only: PAIR, progress: say, signal })
   const stack = await startStack(say, cleanup, signal, { adjust: addSlowSources })
   const { primary, standby } = stack.pair
-  const session: Session = { stack, report: emptyReport(), say, signal, scale, writerLog: '', primary, standby }
+  const session: QuickstartSession = { stack, report: emptyReport(), say, signal, scale, writerLog: '', primary, standby }
   await registerSearchAttributes(stack.client)
   await fillDatabase(session)
   await addBallast(session)
   await prepareLoad(session)
-  const random = randomOf(seed)
+  const random = createRandom(seed)
   while (reports.length < rounds) {
     signal.throwIfAborted()
-    const report = await playRound(session, { round: reports.length + 1, random, pauseMs })
+    const report = await runRound(session, { round: reports.length + 1, random, pauseMs })
     reports.push(report)
-    say(sentenceOf(report))
+    say(formatRound(report))
   }
 }
 
-function sentenceOf(report: RoundReport): string {
+function formatRound(report: RoundReport): string {
   const { round, way, rtoSeconds, acknowledged, lost, reportedLost, failbackBy, failbackSeconds, backup } = report
   const over = `round ${round}: ${way}, RTO ${rtoSeconds.toFixed(1)} s, lost ${lost} of ${acknowledged} acknowledged writes (reported ${reportedLost})`
   return `${over}; back by ${failbackBy} in ${failbackSeconds.toFixed(0)} s; ${backup} verified`

@@ -1,7 +1,7 @@
 /** Seeded pseudo-random integers from 0 to `below - 1` (mulberry32), so that a failed round can be reproduced. */
 export type Random = (below: number) => number
 
-export function randomOf(seed: number): Random {
+export function createRandom(seed: number): Random {
   let state = seed >>> 0
   return (below) => {
     state = (state + 0x6d2b79f5) >>> 0

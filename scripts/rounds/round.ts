@@ -3,13 +3,13 @@ import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
 import { startLoad } from '../quickstart/load.ts'
-import { resultOf, type Session, startWriter } from '../quickstart/session.ts'
-import { approveAs, awayFrom, crash, killServer } from '../quickstart/steps-failover.ts'
+import { awaitUnattendedResult, type QuickstartSession, startWriter } from '../quickstart/session.ts'
+import { approveAs, lostWalPaths, crashWithWalLoss, killServer } from '../quickstart/steps-failover.ts'
 import { awaitWrites } from '../quickstart/writer-log.ts'
-import { lostWrites, promisesAfter } from './promises.ts'
+import { findLostWrites, checkGuarantees } from './promises.ts'
 import type { Random } from './random.ts'
 import { startSlowBackups } from './slow-backups.ts'
-import { awaitArchived, ordinaryTraffic } from './traffic.ts'
+import { awaitArchived, generateWalTraffic } from './traffic.ts'
 
 export interface RoundReport {
   round: number
@@ -28,9 +28,9 @@ export interface RoundReport {
 }
 
 /** The write IDs of round N start at N times this value, so that rounds do not overlap. */
-const IDS = 1e9
+const IDS_PER_ROUND = 1e9
 
-export interface Played {
+export interface RoundOptions {
   round: number
   random: Random
   /** Pause between two writes of a client. */
@@ -38,60 +38,60 @@ export interface Played {
 }
 
 /** Runs one round. Throws at the first violated guarantee. */
-export async function playRound(session: Session, { round, random, pauseMs }: Played): Promise<RoundReport> {
+export async function runRound(session: QuickstartSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
   const { stack, primary: home, standby: other } = session
   await home.query('truncate writes')
   session.writerLog = join(stack.dir, `writer-${round}.log`)
-  await startWriter(session, { first: round * IDS, pauseMs })
+  await startWriter(session, { first: round * IDS_PER_ROUND, pauseMs })
   const backups = await startSlowBackups(session, round)
-  await ordinaryTraffic(home, random)
+  await generateWalTraffic(home, random)
   const load = await startLoad(session)
   await awaitWrites(session.writerLog, 0, 200)
 
   const way = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed, its log out of reach'
   if (way !== 'planned') await home.supervise('mask')
-  const failedAt = way === 'planned' ? undefined : await (way === 'killed' ? killServer(home) : crash(home))
-  const over = await failOver(session, round, failedAt)
+  const failedAt = way === 'planned' ? undefined : await (way === 'killed' ? killServer(home) : crashWithWalLoss(home))
+  const failover = await failOver(session, round, failedAt)
   await load.stop()
   session.primary = other
   session.standby = home
-  await awaitWrites(session.writerLog, Date.parse(over.firstGoodWrite.at), 100)
-  const lost = await lostWrites(session)
-  if (over.loss.zero && lost.length > 0) throw new Error(`the failover says that nothing is lost, and ${lost.length} writes are`)
+  await awaitWrites(session.writerLog, Date.parse(failover.firstGoodWrite.at), 100)
+  const lost = await findLostWrites(session)
+  if (failover.loss.zero && lost.length > 0) throw new Error(`the failover says that nothing is lost, and ${lost.length} writes are`)
 
   await awaitArchived(other)
-  await ordinaryTraffic(other, random)
-  const { walDir, away } = awayFrom(home)
+  await generateWalTraffic(other, random)
+  const { walDir, away } = lostWalPaths(home)
   if (way === 'killed, its log out of reach') await rename(away, walDir)
-  const back = await failBack(session, round)
+  const failback = await failBack(session, round)
   session.primary = home
   session.standby = other
   await awaitWrites(session.writerLog, Date.now(), 50)
   await backups.end()
-  const after = await promisesAfter(session, { lostBefore: lost, exported: back.lost })
+  const after = await checkGuarantees(session, { lostBefore: lost, exported: failback.lost })
   await session.writer?.stop()
   return {
     round,
     way,
-    rtoSeconds: over.rtoSeconds,
+    rtoSeconds: failover.rtoSeconds,
     lost: lost.length,
-    failbackBy: back.method,
-    failbackSeconds: back.seconds,
+    failbackBy: failback.method,
+    failbackSeconds: failback.seconds,
     ...after,
   }
 }
 
-async function failOver({ stack }: Session, round: number, failedAt: number | undefined): Promise<FailoverReport> {
+async function failOver({ stack }: QuickstartSession, round: number, failedAt: number | undefined): Promise<FailoverReport> {
   const unplanned = { mode: 'unplanned', acceptLoss: true, failedAt: new Date(failedAt ?? 0).toISOString() }
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...(failedAt ? unplanned : { mode: 'planned' }) }
   const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: `failover-${round}`, args: [input] })
   await approveAs(handle, 'second-person', 'the plan is right')
-  return resultOf<FailoverReport>(handle)
+  return awaitUnattendedResult<FailoverReport>(handle)
 }
 
-async function failBack({ stack }: Session, round: number): Promise<FailbackReport> {
+async function failBack({ stack }: QuickstartSession, round: number): Promise<FailbackReport> {
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds' }
   const handle = await stack.client.workflow.start('failback', { taskQueue: 'holdfast', workflowId: `failback-${round}`, args: [input] })
   await approveAs(handle, 'second-person', 'the plan is right')
-  return resultOf<FailbackReport>(handle)
+  return awaitUnattendedResult<FailbackReport>(handle)
 }

@@ -1,7 +1,7 @@
 /** Four throttled backups of the primary's database that are still running when it fails. */
 import { until } from '../../src/process/wait.ts'
-import type { Configuration } from '../quickstart/config-text.ts'
-import type { Session } from '../quickstart/session.ts'
+import type { AdjustableConfig } from '../quickstart/config-text.ts'
+import type { QuickstartSession } from '../quickstart/session.ts'
 
 const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
@@ -16,18 +16,18 @@ const BALLAST = Array.from(
 ).join('; ')
 
 /** Adds four logical sources that are dumped on the primary's host, and a repository with limited bandwidth. */
-export function addSlowSources({ repositories, sources }: Configuration): void {
+export function addSlowSources({ repositories, sources }: AdjustableConfig): void {
   repositories[REPOSITORY] = { ...repositories['hot'], prefix: 'slow', uploads: 1, bandwidth: { limit: '1MB' } }
   const { group: _, schedules: __, ...source } = sources['shop-logical'] as Record<string, unknown>
   for (const name of NAMES) sources[name] = { ...source, host: 'east', repository: REPOSITORY }
 }
 
-export const addBallast = ({ primary }: Session): Promise<unknown> => primary.query(BALLAST)
+export const addBallast = ({ primary }: QuickstartSession): Promise<unknown> => primary.query(BALLAST)
 
 /**
  * Starts the backups, and resolves once all of them read from the primary. `end` cancels any that still run and waits for their cleanup.
  */
-export async function startSlowBackups({ stack, primary }: Session, round: number): Promise<{ end(): Promise<void> }> {
+export async function startSlowBackups({ stack, primary }: QuickstartSession, round: number): Promise<{ end(): Promise<void> }> {
   const handles = await Promise.all(
     NAMES.map((source) =>
       stack.client.workflow.start('backup', { taskQueue: 'holdfast', workflowId: `${source}-${round}`, args: [{ source }] }),

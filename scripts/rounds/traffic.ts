@@ -4,7 +4,7 @@ import type { PairSite } from '../toolbox/pair.ts'
 import type { Random } from './random.ts'
 
 /** Switches through 6 to 10 WAL segments with checkpoints in between, so that old segments are recycled. */
-export async function ordinaryTraffic(primary: PairSite, random: Random): Promise<void> {
+export async function generateWalTraffic(primary: PairSite, random: Random): Promise<void> {
   const segments = 6 + random(5)
   for (let segment = 0; segment < segments; segment++) {
     await primary.query(

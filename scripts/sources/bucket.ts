@@ -18,9 +18,9 @@ import type { OpenSample } from './sample.ts'
 
 export const SHOP_BUCKET = 'shop'
 
-export type Access = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAccessKey'>
+export type BucketAccess = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAccessKey'>
 
-export function clientOf({ endpoint, caFile, ...credentials }: Access): S3Client {
+export function createShopClient({ endpoint, caFile, ...credentials }: BucketAccess): S3Client {
   return createS3Client({
     bucket: SHOP_BUCKET,
     region: 'us-east-1',
@@ -31,14 +31,19 @@ export function clientOf({ endpoint, caFile, ...credentials }: Access): S3Client
   })
 }
 
-export interface Content {
+export interface ObjectContent {
   body: string | Buffer
   type?: string
   metadata?: Record<string, string>
   tags?: string
 }
 
-export async function put(client: S3Client, Key: string, { body, type, metadata, tags }: Content, Bucket = SHOP_BUCKET): Promise<void> {
+export async function putObject(
+  client: S3Client,
+  Key: string,
+  { body, type, metadata, tags }: ObjectContent,
+  Bucket = SHOP_BUCKET,
+): Promise<void> {
   await client.send(
     new PutObjectCommand({
       Bucket,
@@ -51,7 +56,7 @@ export async function put(client: S3Client, Key: string, { body, type, metadata,
   )
 }
 
-export async function keysOf(client: S3Client, Bucket = SHOP_BUCKET): Promise<string[]> {
+export async function listKeys(client: S3Client, Bucket = SHOP_BUCKET): Promise<string[]> {
   const keys: string[] = []
   let token: string | undefined
   do {
@@ -70,17 +75,17 @@ export async function keysOf(client: S3Client, Bucket = SHOP_BUCKET): Promise<st
  * Returns one line per object with its key, size, digest, content type, metadata and tags. If `prefix` is set, lists only the keys under it
  * and strips it.
  */
-export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, below = ''): Promise<string> {
+export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, prefix = ''): Promise<string> {
   const lines: string[] = []
-  for (const Key of await keysOf(client, Bucket)) {
-    if (!Key.startsWith(below)) continue
+  for (const Key of await listKeys(client, Bucket)) {
+    if (!Key.startsWith(prefix)) continue
     const at = { Bucket, Key }
     const object = await client.send(new GetObjectCommand(at))
     const bytes = (await object.Body?.transformToByteArray()) ?? new Uint8Array()
     const { TagSet = [] } = await client.send(new GetObjectTaggingCommand(at))
     const tags = TagSet.map((tag) => `${tag.Key}=${tag.Value}`).sort()
     const metadata = Object.entries(object.Metadata ?? {}).sort()
-    lines.push(JSON.stringify([Key.slice(below.length), bytes.length, blake3(bytes).toString('hex'), object.ContentType, metadata, tags]))
+    lines.push(JSON.stringify([Key.slice(prefix.length), bytes.length, blake3(bytes).toString('hex'), object.ContentType, metadata, tags]))
   }
   return lines.join('\n')
 }
@@ -88,20 +93,20 @@ export async function bucketContents(client: S3Client, Bucket = SHOP_BUCKET, bel
 export async function fillBucket(client: S3Client, { photos = 40, largeBytes = 3_000_000 } = {}): Promise<void> {
   await client.send(new PutBucketVersioningCommand({ Bucket: SHOP_BUCKET, VersioningConfiguration: { Status: 'Enabled' } }))
   for (let number = 0; number < photos; number += 1)
-    await put(client, `photos/${number % 4}/${String(number).padStart(4, '0')}.jpg`, {
+    await putObject(client, `photos/${number % 4}/${String(number).padStart(4, '0')}.jpg`, {
       body: `photo ${number} `.repeat(50 * number),
       type: 'image/jpeg',
       metadata: { camera: `model-${number % 3}` },
       tags: `album=${number % 4}`,
     })
-  await put(client, 'photos/large.bin', { body: Buffer.alloc(largeBytes, 'large object '), type: 'application/octet-stream' })
-  await put(client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
+  await putObject(client, 'photos/large.bin', { body: Buffer.alloc(largeBytes, 'large object '), type: 'application/octet-stream' })
+  await putObject(client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
   // Leaves a delete marker as the newest version, which must not count as an object.
-  await put(client, 'gone.txt', { body: 'gone' })
+  await putObject(client, 'gone.txt', { body: 'gone' })
   await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'gone.txt' }))
 }
 
-export async function openUploads(client: S3Client): Promise<string[]> {
+export async function listOpenUploads(client: S3Client): Promise<string[]> {
   const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: SHOP_BUCKET }))
   return Uploads.map(({ Key = '' }) => `upload of ${Key}`)
 }
@@ -112,7 +117,7 @@ export const openBucketSample: OpenSample = async (dir) => {
   const server = await startS3({ dir: folder })
   await server.createBucket(SHOP_BUCKET)
   const { endpoint, caFile, accessKeyId, secretAccessKey } = server
-  const client = clientOf({ endpoint, caFile, accessKeyId, secretAccessKey })
+  const client = createShopClient({ endpoint, caFile, accessKeyId, secretAccessKey })
   await fillBucket(client)
   return {
     driver: 'bucket',
@@ -128,14 +133,14 @@ export const openBucketSample: OpenSample = async (dir) => {
     env: { SHOP_S3_KEY: server.accessKeyId, SHOP_S3_SECRET: server.secretAccessKey },
     contents: () => bucketContents(client),
     async change() {
-      await put(client, 'readme.txt', { body: 'another shop' })
-      await put(client, 'photos/new.jpg', { body: 'new' })
+      await putObject(client, 'readme.txt', { body: 'another shop' })
+      await putObject(client, 'photos/new.jpg', { body: 'new' })
     },
     async destroy() {
-      for (const Key of await keysOf(client)) await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
-      await put(client, 'first.txt', { body: 'written after the loss' })
+      for (const Key of await listKeys(client)) await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
+      await putObject(client, 'first.txt', { body: 'written after the loss' })
     },
-    leftovers: () => openUploads(client),
+    leftovers: () => listOpenUploads(client),
     async close() {
       client.destroy()
       await server.stop()

@@ -9,16 +9,16 @@ const LEDGER = fileURLToPath(new URL('./ledger.ts', import.meta.url))
 export const TOKEN = 'ledger-token-3141592653'
 
 /** Returns the command line that runs `verb` on the ledger in `root`. */
-export const ledger = (verb: string, root: string): string[] => [process.execPath, LEDGER, verb, root]
+export const ledgerCommandLine = (verb: string, root: string): string[] => [process.execPath, LEDGER, verb, root]
 
 /** Returns the `commands` section of the source in holdfast.yaml. */
 export const ledgerCommands = (root: string): Record<string, string[]> =>
   Object.fromEntries(
-    ['check', 'capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy'].map((verb) => [verb, ledger(verb, root)]),
+    ['check', 'capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy'].map((verb) => [verb, ledgerCommandLine(verb, root)]),
   )
 
-export async function askLedger(verb: string, root: string): Promise<void> {
-  const [program = '', ...args] = ledger(verb, root)
+export async function runLedger(verb: string, root: string): Promise<void> {
+  const [program = '', ...args] = ledgerCommandLine(verb, root)
   await run({ program, args, env: { LEDGER_WORD: TOKEN, HOLDFAST_TARGET: 'live' } })
 }
 
@@ -31,16 +31,16 @@ export async function ledgerContents(root: string): Promise<string> {
 export const openCommand: OpenSample = async (dir) => {
   const root = join(dir, 'ledger')
   await mkdir(root)
-  await askLedger('init', root)
+  await runLedger('init', root)
   return {
     driver: 'command',
     config: { commands: ledgerCommands(root), env: { LEDGER_WORD: '${env:LEDGER_WORD}' }, timeout: '10m' },
     env: { LEDGER_WORD: TOKEN },
     contents: () => ledgerContents(root),
-    change: () => askLedger('add', root),
+    change: () => runLedger('add', root),
     // Recreate the empty directory, as an application would after losing its store.
     async destroy() {
-      await askLedger('lose', root)
+      await runLedger('lose', root)
       await mkdir(join(root, 'entries'))
     },
     leftovers: async () => (await readdir(root)).filter((name) => !['entries', 'id', 'token'].includes(name)),

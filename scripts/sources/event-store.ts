@@ -38,12 +38,12 @@ export async function appendEvents(cluster: Cluster, database: string, events: n
      insert into event_core.outbox select global_seq, world_id, envelope, case when global_seq % 5 <> 0 then occurred_at end from appended`,
     database,
   )
-  await project(cluster, database)
+  await runProjectors(cluster, database)
 }
 
 /** Runs the projectors from their watermarks to the end of the event log. */
-export async function project(cluster: Cluster, database: string, projectors = ['rel', 'sem', 'graph', 'emo']): Promise<void> {
-  const each: Record<string, string> = {
+export async function runProjectors(cluster: Cluster, database: string, projectors = ['rel', 'sem', 'graph', 'emo']): Promise<void> {
+  const sqlByProjector: Record<string, string> = {
     rel: `insert into lens_rel.note select world_id, global_seq, envelope ->> 'title' from fresh on conflict do nothing;
       insert into lens_rel.note_tag select world_id, global_seq, tag from fresh, unnest(array['a', 'b']) tag on conflict do nothing`,
     sem: `insert into lens_sem.embedding select global_seq, 'tiny', array(select sin(global_seq * i)::real from generate_series(1, 16) i) from fresh on conflict do nothing`,
@@ -56,7 +56,7 @@ export async function project(cluster: Cluster, database: string, projectors = [
       `begin;
        create temporary table fresh on commit drop as select * from event_core.event_log
          where global_seq > coalesce((select min(last_processed_seq) from event_core.projector_watermarks where projector_name = '${projector}'), 0);
-       ${each[projector]};
+       ${sqlByProjector[projector]};
        insert into event_core.projector_watermarks (projector_name, world_id, last_processed_seq)
          select '${projector}', world_id, (select max(global_seq) from event_core.event_log) from (select distinct world_id from event_core.event_log) w
          on conflict (projector_name, world_id, branch) do update set last_processed_seq = excluded.last_processed_seq;

@@ -18,17 +18,17 @@ async function fill(server: RedisServer): Promise<void> {
   await query(server, 'CREATE (:Alone), ()')
 }
 
-const ASKED = [
+const CONTENT_QUERIES = [
   'MATCH (n) RETURN labels(n), n.id, n.what, n.weight',
   'MATCH (a)-[e]->(b) RETURN a.id, type(e), e.since, b.id',
   'CALL db.indexes() YIELD label, properties RETURN label, properties',
 ]
 
 /** Returns the nodes, edges and indexes as text, or an empty string if the graph is missing. */
-async function contents(server: RedisServer): Promise<string> {
+async function readContents(server: RedisServer): Promise<string> {
   const graphs = await withRedis(server, (client) => client.call('GRAPH.LIST'))
   if (!(graphs as string[]).includes(GRAPH)) return ''
-  const answers = await Promise.all(ASKED.map((cypher) => query(server, cypher)))
+  const answers = await Promise.all(CONTENT_QUERIES.map((cypher) => query(server, cypher)))
   return answers.flatMap((rows) => rows.map((row) => JSON.stringify(row)).sort()).join('\n')
 }
 
@@ -48,7 +48,7 @@ export const openFalkorDB: OpenSample = async (dir) => {
       verify: { checks: [{ graph: GRAPH, cypher: 'MATCH (n:Event) RETURN count(n) = 2000' }] },
     },
     env: {},
-    contents: () => contents(server),
+    contents: () => readContents(server),
     async change() {
       await query(server, "MATCH (n:Event {id: 7}) SET n.what = 'something else' CREATE (:Event {id: 2000})")
     },

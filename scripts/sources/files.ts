@@ -36,7 +36,7 @@ export const openFiles: OpenSample = async (dir) => {
       },
     },
     env: {},
-    contents: () => describe(root),
+    contents: () => describeTree(root),
     async change() {
       await put('docker-compose.yml', 'services: {}\n')
       await put('schemas/order.v3.json', '{}\n')
@@ -52,13 +52,13 @@ export const openFiles: OpenSample = async (dir) => {
 }
 
 /** Returns one line per path: the mode of a directory, the target of a symlink, or the mode, mtime and digest of a file. */
-async function describe(root: string, folder = '.'): Promise<string> {
+async function describeTree(root: string, folder = '.'): Promise<string> {
   const lines: string[] = []
   for (const name of (await readdir(join(root, folder))).sort()) {
     const path = join(folder, name)
     const { mode, mtimeMs } = await lstat(join(root, path))
     const kind = mode & 0o170000
-    if (kind === 0o040000) lines.push(`${path}/ ${mode.toString(8)}`, await describe(root, path))
+    if (kind === 0o040000) lines.push(`${path}/ ${mode.toString(8)}`, await describeTree(root, path))
     else if (kind === 0o120000) lines.push(`${path} -> ${await readlink(join(root, path))}`)
     else
       lines.push(

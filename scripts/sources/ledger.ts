@@ -15,26 +15,26 @@ interface Entry {
 
 const { HOLDFAST_DIR: scratch = '', HOLDFAST_TARGET: target, LEDGER_WORD: token } = process.env
 const [verb = '', root = ''] = process.argv.slice(2)
-const live = join(root, 'entries')
-const place = target === 'scratch' ? join(scratch, 'entries') : live
+const liveDir = join(root, 'entries')
+const targetDir = target === 'scratch' ? join(scratch, 'entries') : liveDir
 
-const digestOf = (text: string): string => createHash('sha256').update(text).digest('hex')
-const entriesOf = (folder: string): string[] =>
+const sha256 = (text: string): string => createHash('sha256').update(text).digest('hex')
+const readEntryTexts = (folder: string): string[] =>
   readdirSync(folder)
     .sort()
     .map((name) => readFileSync(join(folder, name), 'utf8'))
-const numbers = (folder: string): Entry[] => entriesOf(folder).map((text) => JSON.parse(text) as Entry)
+const readEntries = (folder: string): Entry[] => readEntryTexts(folder).map((text) => JSON.parse(text) as Entry)
 
-function write(folder: string, texts: readonly string[]): void {
+function writeEntries(folder: string, texts: readonly string[]): void {
   mkdirSync(folder, { recursive: true })
   for (const [at, text] of texts.entries()) writeFileSync(join(folder, String(at).padStart(8, '0')), text)
 }
 
-function chained(count: number): string[] {
+function buildChain(count: number): string[] {
   let previous = ''
   return Array.from({ length: count }, (_, number) => {
     const text = JSON.stringify({ number, amount: (number * 37) % 101, previous } satisfies Entry)
-    previous = digestOf(text)
+    previous = sha256(text)
     return text
   })
 }
@@ -44,20 +44,20 @@ const VERBS: Readonly<Record<string, () => void>> = {
     mkdirSync(root, { recursive: true })
     writeFileSync(join(root, 'id'), randomUUID())
     writeFileSync(join(root, 'token'), token ?? '', { mode: 0o600 })
-    write(live, chained(Number(process.argv[4] ?? 100)))
+    writeEntries(liveDir, buildChain(Number(process.argv[4] ?? 100)))
   },
   add() {
-    const texts = entriesOf(live)
-    const entry: Entry = { number: texts.length, amount: 5, previous: texts.length > 0 ? digestOf(texts.at(-1) ?? '') : '' }
-    write(live, [...texts, JSON.stringify(entry)])
+    const texts = readEntryTexts(liveDir)
+    const entry: Entry = { number: texts.length, amount: 5, previous: texts.length > 0 ? sha256(texts.at(-1) ?? '') : '' }
+    writeEntries(liveDir, [...texts, JSON.stringify(entry)])
   },
   check() {
     requireToken()
-    process.stdout.write(`version ledger 1.0\nbytes ${entriesOf(live).join('').length}\n`)
+    process.stdout.write(`version ledger 1.0\nbytes ${readEntryTexts(liveDir).join('').length}\n`)
   },
   capture() {
     requireToken()
-    const texts = entriesOf(live)
+    const texts = readEntryTexts(liveDir)
     process.stdout.write(`${[...texts, JSON.stringify({ end: texts.length })].join('\n')}\n`)
   },
   // Idempotent. Incomplete input is rejected before any entry is replaced.
@@ -66,26 +66,26 @@ const VERBS: Readonly<Record<string, () => void>> = {
     const lines = readFileSync(0, 'utf8').trimEnd().split('\n')
     const { end } = JSON.parse(lines.pop() ?? '{}') as { end?: number }
     if (end !== lines.length) throw new Error('the end of the entries is missing')
-    rmSync(`${place}.new`, { recursive: true, force: true })
-    write(`${place}.new`, lines)
-    rmSync(place, { recursive: true, force: true })
-    renameSync(`${place}.new`, place)
+    rmSync(`${targetDir}.new`, { recursive: true, force: true })
+    writeEntries(`${targetDir}.new`, lines)
+    rmSync(targetDir, { recursive: true, force: true })
+    renameSync(`${targetDir}.new`, targetDir)
   },
   verify() {
-    const texts = entriesOf(place)
-    const broken = texts.findIndex((text, at) => (JSON.parse(text) as Entry).previous !== (at === 0 ? '' : digestOf(texts[at - 1] ?? '')))
-    const amounts = numbers(place).every(({ amount }) => typeof amount === 'number')
+    const texts = readEntryTexts(targetDir)
+    const broken = texts.findIndex((text, at) => (JSON.parse(text) as Entry).previous !== (at === 0 ? '' : sha256(texts[at - 1] ?? '')))
+    const amounts = readEntries(targetDir).every(({ amount }) => typeof amount === 'number')
     process.stdout.write(`1..2\n${broken < 0 ? 'ok 1 - chain' : `not ok 1 - chain: entry ${broken} does not follow`}\n`)
     process.stdout.write(`${amounts ? 'ok' : 'not ok'} 2 - amounts\n`)
   },
   counts() {
-    const all = numbers(place)
+    const all = readEntries(targetDir)
     process.stdout.write(`entries ${all.length}\nbalance in cents ${all.reduce((sum, { amount }) => sum + amount, 0)}\n`)
   },
   fingerprint: () => void process.stdout.write(`ledger ${readFileSync(join(root, 'id'), 'utf8')}\n`),
   // Removes the staging directory of a restore. A successful restore leaves none.
-  destroy: () => rmSync(`${place}.new`, { recursive: true, force: true }),
-  lose: () => rmSync(live, { recursive: true, force: true }),
+  destroy: () => rmSync(`${targetDir}.new`, { recursive: true, force: true }),
+  lose: () => rmSync(liveDir, { recursive: true, force: true }),
 }
 
 function requireToken(): void {

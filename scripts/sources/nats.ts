@@ -34,7 +34,7 @@ export const openJetStream: OpenSample = async (dir) => {
   const nc = await connect({ servers: server.url, token: TOKEN, name: 'sample' })
   try {
     await fill(nc)
-    return sampleOn(server, nc)
+    return createSample(server, nc)
   } catch (error) {
     await nc.close()
     await server.stop()
@@ -42,7 +42,7 @@ export const openJetStream: OpenSample = async (dir) => {
   }
 }
 
-function sampleOn(server: NatsServer, nc: NatsConnection): SampleSource {
+function createSample(server: NatsServer, nc: NatsConnection): SampleSource {
   return {
     driver: 'nats',
     config: {
@@ -54,10 +54,10 @@ function sampleOn(server: NatsServer, nc: NatsConnection): SampleSource {
       },
     },
     env: { SAMPLE_NATS_TOKEN: TOKEN },
-    contents: () => contentsOf(nc),
+    contents: () => readContents(nc),
     change: () => change(nc),
     destroy: () => destroy(nc),
-    leftovers: () => leftoversOf(server, nc),
+    leftovers: () => findLeftovers(server, nc),
     async close() {
       await nc.close()
       await server.stop()
@@ -79,9 +79,9 @@ async function fill(nc: NatsConnection): Promise<void> {
   for (let number = 1; number <= ORDERS; number += 1) await publish(js, `orders.${number % 3 ? 'new' : 'paid'}.${number % 7}`, number)
   for (let number = 1; number <= 20; number += 1) await publish(js, `jobs.${number % 4}`, number)
   for (let number = 1; number <= 10; number += 1) await publish(js, `cache.${number}`, number)
-  await until(async () => (await jsm.streams.info('ORDERS-COPY')).state.last_seq === ORDERS, waiting('the mirror'))
+  await until(async () => (await jsm.streams.info('ORDERS-COPY')).state.last_seq === ORDERS, waitOptions('the mirror'))
   const fetched = Math.ceil((ORDERS * 2) / 3)
-  await until(async () => (await messagesIn(jsm, 'NEW-ORDERS')) === fetched, waiting('the sourcing stream'))
+  await until(async () => (await countMessages(jsm, 'NEW-ORDERS')) === fetched, waitOptions('the sourcing stream'))
   for (const seq of [3, 77, ORDERS]) await jsm.streams.deleteMessage('ORDERS', seq)
   await fillBuckets(js)
   for (const [name, { stream, subject, take, ack }] of Object.entries(CONSUMERS)) {
@@ -90,7 +90,7 @@ async function fill(nc: NatsConnection): Promise<void> {
     let taken = 0
     for await (const message of batch) if (++taken <= ack) await message.ackAck()
   }
-  await until(async () => (await messagesIn(jsm, 'JOBS')) === 15, waiting('the work queue'))
+  await until(async () => (await countMessages(jsm, 'JOBS')) === 15, waitOptions('the work queue'))
 }
 
 async function fillBuckets(js: JetStreamClient): Promise<void> {
@@ -100,22 +100,22 @@ async function fillBuckets(js: JetStreamClient): Promise<void> {
   await settings.delete('limits.two')
   await settings.purge('limits.three')
   const files = await js.views.os('files', { description: 'documents' })
-  await files.put({ name: 'report.bin' }, webStream(noise(700_000)))
-  await files.put({ name: 'gone.bin' }, webStream(noise(1000)))
+  await files.put({ name: 'report.bin' }, webStream(deterministicBytes(700_000)))
+  await files.put({ name: 'gone.bin' }, webStream(deterministicBytes(1000)))
   await files.delete('gone.bin')
 }
 
-const waiting = (what: string) => ({ timeoutMs: 30_000, what })
-const messagesIn = async (jsm: JetStreamManager, stream: string): Promise<number> => (await jsm.streams.info(stream)).state.messages
+const waitOptions = (what: string) => ({ timeoutMs: 30_000, what })
+const countMessages = async (jsm: JetStreamManager, stream: string): Promise<number> => (await jsm.streams.info(stream)).state.messages
 
 async function publish(js: JetStreamClient, subject: string, number: number): Promise<void> {
   const own = headers()
   own.set('Order', `${number}`)
-  await js.publish(subject, noise(100 + (number % 50), number), { headers: own, msgID: `${subject} ${number}` })
+  await js.publish(subject, deterministicBytes(100 + (number % 50), number), { headers: own, msgID: `${subject} ${number}` })
 }
 
 /** Returns pseudo-random bytes that depend only on the size and the seed. */
-function noise(size: number, seed = size): Buffer {
+function deterministicBytes(size: number, seed = size): Buffer {
   const blocks = Array.from({ length: Math.ceil(size / 64) }, (_, index) => createHash('sha512').update(`${seed} ${index}`).digest())
   return Buffer.concat(blocks).subarray(0, size)
 }
@@ -123,7 +123,7 @@ function noise(size: number, seed = size): Buffer {
 const webStream = (bytes: Buffer) => Readable.toWeb(Readable.from([bytes])) as unknown as ReadableStream<Uint8Array>
 
 /** Describes every stream, including the streams behind the two buckets, by a digest of its messages and the positions of its consumers. */
-async function contentsOf(nc: NatsConnection): Promise<string> {
+async function readContents(nc: NatsConnection): Promise<string> {
   const jsm = await nc.jetstreamManager()
   const lines: string[] = []
   for (const { config } of await jsm.streams
@@ -153,7 +153,7 @@ async function change(nc: NatsConnection): Promise<void> {
   const settings = await js.views.kv('settings')
   await settings.put('mode', 'broken')
   await settings.put('limits.four', 'added')
-  await (await js.views.os('files')).put({ name: 'report.bin' }, webStream(noise(1234)))
+  await (await js.views.os('files')).put({ name: 'report.bin' }, webStream(deterministicBytes(1234)))
   const batch = await (await js.consumers.get('ORDERS', 'billing')).fetch({ max_messages: 10 })
   for await (const message of batch) message.ack()
 }
@@ -166,7 +166,7 @@ async function destroy(nc: NatsConnection): Promise<void> {
   for (const stream of ['KV_settings', 'OBJ_files', 'JOBS', 'CACHE']) await jsm.streams.delete(stream)
 }
 
-async function leftoversOf({ monitorUrl }: NatsServer, nc: NatsConnection): Promise<string[]> {
+async function findLeftovers({ monitorUrl }: NatsServer, nc: NatsConnection): Promise<string[]> {
   const jsm = await nc.jetstreamManager()
   const names = (await jsm.streams.list().next()).map(({ config }) => config.name).filter((name) => name.startsWith('HOLDFAST'))
   const { connections } = (await (await fetch(`${monitorUrl}/connz`)).json()) as { connections?: { name?: string }[] }

@@ -36,17 +36,17 @@ const fill = (server: RedisServer): Promise<void> =>
   })
 
 /** Returns every key of every database with its value. Sets and hashes are sorted, because they have no stable order. */
-const contents = (server: RedisServer): Promise<string> =>
+const readContents = (server: RedisServer): Promise<string> =>
   withRedis(server, async (client) => {
     const lines: string[] = []
     for (const [, db] of (await client.info('keyspace')).matchAll(/^db(\d+):/gm)) {
       await client.select(Number(db))
-      for (const key of (await client.keys('*')).sort()) lines.push(`${db} ${key} ${await textOf(client, key)}`)
+      for (const key of (await client.keys('*')).sort()) lines.push(`${db} ${key} ${await readValueAsText(client, key)}`)
     }
     return lines.join('\n')
   })
 
-async function textOf(client: Redis, key: string): Promise<string> {
+async function readValueAsText(client: Redis, key: string): Promise<string> {
   const type = await client.type(key)
   if (type === 'set') return JSON.stringify((await client.smembers(key)).sort())
   if (type === 'hash') return JSON.stringify(Object.entries(await client.hgetall(key)).sort())
@@ -78,7 +78,7 @@ export const openRedis: OpenSample = async (dir) => {
       verify: { checks: [{ command: ['LLEN', 'jobs'], equals: '300' }] },
     },
     env: { SAMPLE_REDIS_PASSWORD: 'a password of the sample' },
-    contents: () => contents(server),
+    contents: () => readContents(server),
     async change() {
       await withRedis(server, async (client) => {
         await client.set('user:7', 'somebody else')

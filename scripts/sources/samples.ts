@@ -1,10 +1,10 @@
 /** All sample sources, keyed by their source names in the quickstart and the tests. */
-import { lookUp } from '../toolbox/find.ts'
+import { lookUpProgram } from '../toolbox/find.ts'
 import type { OpenSample } from './sample.ts'
 
 /** FalkorDB cannot be installed on every machine. */
 const falkordb: Record<string, () => Promise<OpenSample>> =
-  lookUp('falkordb-redis-server') === undefined ? {} : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
+  lookUpProgram('falkordb-redis-server') === undefined ? {} : { falkordb: async () => (await import('./falkordb.ts')).openFalkorDB }
 
 export const SAMPLES: Readonly<Record<string, () => Promise<OpenSample>>> = {
   bucket: async () => (await import('./bucket.ts')).openBucketSample,

@@ -5,7 +5,7 @@ import type { WorkflowResult } from '../../src/contract/results.ts'
 import type { FailureParts } from '../../src/core/errors.ts'
 import type { SampleSource } from './sample.ts'
 
-export interface SourceRow {
+export interface RestoreScenarioResult {
   source: string
   driver: string
   recoveryPoint: string
@@ -17,12 +17,12 @@ export interface SourceRow {
 }
 
 /** Runs a workflow and returns its result. */
-export type Run = <T extends WorkflowType>(type: T, input: WorkflowInput<T>) => Promise<WorkflowResult<T>>
+export type WorkflowRunner = <T extends WorkflowType>(type: T, input: WorkflowInput<T>) => Promise<WorkflowResult<T>>
 
-type Told = Pick<SampleSource, 'driver' | 'contents' | 'change' | 'destroy'>
+type ScenarioSample = Pick<SampleSource, 'driver' | 'contents' | 'change' | 'destroy'>
 
 /** Runs the scenario on a sample. Throws if a workflow fails, and reports a mismatch of the contents in `restoredEqual`. */
-export async function tellStory(run: Run, source: string, sample: Told): Promise<SourceRow> {
+export async function runRestoreScenario(run: WorkflowRunner, source: string, sample: ScenarioSample): Promise<RestoreScenarioResult> {
   const started = Date.now()
   const before = await sample.contents()
   const { id, proof } = await run('backup', { source, description: 'before the loss', verify: 'full' })
@@ -30,14 +30,14 @@ export async function tellStory(run: Run, source: string, sample: Told): Promise
   await sample.destroy()
   if ((await sample.contents()) === before) throw new Error(`${source}: what was destroyed is still there`)
   const restore = { source, recoveryPoint: id, target: 'live', requestedBy: 'quickstart' } as const
-  await run('restore', { ...restore, confirm: await fingerprintOf(run, restore) })
+  await run('restore', { ...restore, confirm: await fetchTargetFingerprint(run, restore) })
   const restoredEqual = (await sample.contents()) === before
   const seconds = (Date.now() - started) / 1000
   return { source, driver: sample.driver, recoveryPoint: id, proof: proof?.ok === true, restoredEqual, seconds }
 }
 
 /** Returns the target's fingerprint by starting an unconfirmed restore in place, which is refused with that fingerprint. */
-async function fingerprintOf(run: Run, input: WorkflowInput<'restore'>): Promise<string> {
+async function fetchTargetFingerprint(run: WorkflowRunner, input: WorkflowInput<'restore'>): Promise<string> {
   const failure = await run('restore', input).then(
     () => undefined,
     (error: unknown) => error,

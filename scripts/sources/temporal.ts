@@ -37,10 +37,10 @@ export async function openTemporalSample(_dir: string): Promise<TemporalSample> 
   try {
     const connection = await Connection.connect({ address: server.address })
     const client = new Client({ connection, namespace: NAMESPACE })
-    await makeNamespace(client)
-    const sample = sampleOn(server, client)
-    await sample.working(() => makeRuns(client))
-    await makeSchedules(client)
+    await createNamespace(client)
+    const sample = createSample(server, client)
+    await sample.working(() => createRuns(client))
+    await createSchedules(client)
     return sample
   } catch (error) {
     await server.stop()
@@ -48,7 +48,7 @@ export async function openTemporalSample(_dir: string): Promise<TemporalSample> 
   }
 }
 
-function sampleOn(server: TemporalServer, client: Client): TemporalSample {
+function createSample(server: TemporalServer, client: Client): TemporalSample {
   return {
     server,
     client,
@@ -68,10 +68,10 @@ function sampleOn(server: TemporalServer, client: Client): TemporalSample {
       },
     },
     env: {},
-    contents: () => contentsOf(client),
+    contents: () => readContents(client),
     change: () => change(client),
     destroy: () => destroy(client),
-    leftovers: () => leftoversOf(client),
+    leftovers: () => findLeftovers(client),
     async close() {
       await client.connection.close()
       await server.stop()
@@ -79,7 +79,7 @@ function sampleOn(server: TemporalServer, client: Client): TemporalSample {
   }
 }
 
-async function makeNamespace({ connection: { workflowService, operatorService } }: Client): Promise<void> {
+async function createNamespace({ connection: { workflowService, operatorService } }: Client): Promise<void> {
   await workflowService.registerNamespace({
     namespace: NAMESPACE,
     description: 'orders and what becomes of them',
@@ -87,12 +87,12 @@ async function makeNamespace({ connection: { workflowService, operatorService } 
     data: { team: 'shop', tier: '1' },
     workflowExecutionRetentionPeriod: { seconds: 259_200 as never },
   })
-  const known = () =>
+  const addAttributes = () =>
     operatorService.addSearchAttributes({ namespace: NAMESPACE, searchAttributes: { Customer: 2, Amount: 3 } }).then(
       () => true,
       () => false,
     )
-  await until(known, { timeoutMs: 30_000, what: 'the namespace of the sample' })
+  await until(addAttributes, { timeoutMs: 30_000, what: 'the namespace of the sample' })
 }
 
 let bundled: Promise<string> | undefined
@@ -110,7 +110,7 @@ async function withWorker<T>({ address }: TemporalServer, work: () => Promise<T>
   }
 }
 
-async function makeRuns(client: Client): Promise<void> {
+async function createRuns(client: Client): Promise<void> {
   const start = (type: string, workflowId: string, arg: unknown, number = 0) =>
     client.workflow.start(type, {
       taskQueue: QUEUE,
@@ -137,7 +137,7 @@ async function makeRuns(client: Client): Promise<void> {
 }
 
 /** Creates three schedules, none of which is due during a test. */
-async function makeSchedules({ schedule }: Client): Promise<void> {
+async function createSchedules({ schedule }: Client): Promise<void> {
   const action = { type: 'startWorkflow' as const, workflowType: 'order', taskQueue: QUEUE, args: [1], memo: { by: 'schedule' } }
   await schedule.create({
     scheduleId: 'report',
@@ -159,12 +159,15 @@ async function makeSchedules({ schedule }: Client): Promise<void> {
     action,
     state: { remainingActions: 5 },
   })
-  await until(async () => (await listed(schedule)).length === SCHEDULES.length, { timeoutMs: 30_000, what: 'the list of schedules' })
+  await until(async () => (await listScheduleIds(schedule)).length === SCHEDULES.length, {
+    timeoutMs: 30_000,
+    what: 'the list of schedules',
+  })
 }
 
 const SCHEDULES = ['campaign', 'cleanup', 'report']
 
-async function listed(schedule: Client['schedule']): Promise<string[]> {
+async function listScheduleIds(schedule: Client['schedule']): Promise<string[]> {
   const ids: string[] = []
   for await (const { scheduleId } of schedule.list()) ids.push(scheduleId)
   return ids
@@ -174,43 +177,43 @@ async function listed(schedule: Client['schedule']): Promise<string[]> {
  * Describes the namespace settings, search attributes and schedules. Omits the paused state, because a restore pauses schedules, and the
  * workflow runs, because closed runs cannot be restored.
  */
-async function contentsOf({ schedule: schedules, connection: { workflowService, operatorService } }: Client): Promise<string> {
+async function readContents({ schedule: schedules, connection: { workflowService, operatorService } }: Client): Promise<string> {
   const { namespaceInfo, config } = await workflowService.describeNamespace({ namespace: NAMESPACE })
   const { customAttributes } = await operatorService.listSearchAttributes({ namespace: NAMESPACE })
   const lines = [
-    `${namespaceInfo?.description} ${namespaceInfo?.ownerEmail} ${inOrder(namespaceInfo?.data)} ${config?.workflowExecutionRetentionTtl?.seconds}`,
+    `${namespaceInfo?.description} ${namespaceInfo?.ownerEmail} ${toCanonicalJson(namespaceInfo?.data)} ${config?.workflowExecutionRetentionTtl?.seconds}`,
     ...Object.entries(customAttributes).map(([name, type]) => `attribute ${name}: ${type}`),
   ]
   // The schedule list is eventually consistent, so also query the known IDs directly.
-  for (const scheduleId of new Set([...SCHEDULES, ...(await listed(schedules))])) {
+  for (const scheduleId of new Set([...SCHEDULES, ...(await listScheduleIds(schedules))])) {
     const found = await workflowService.describeSchedule({ namespace: NAMESPACE, scheduleId }).catch(() => undefined)
     if (!found) continue
     const { schedule, memo, searchAttributes } = found
     const { paused: _, notes: __, ...state } = schedule?.state ?? {}
-    lines.push(`schedule ${scheduleId}: ${inOrder({ ...schedule, state, memo, searchAttributes })}`)
+    lines.push(`schedule ${scheduleId}: ${toCanonicalJson({ ...schedule, state, memo, searchAttributes })}`)
   }
   return lines.sort().join('\n')
 }
 
 /** Serializes with sorted keys, because the API returns maps in arbitrary order. */
-const inOrder = (value: unknown): string => canonicalBytes(JSON.parse(JSON.stringify(value))).toString('utf8')
+const toCanonicalJson = (value: unknown): string => canonicalBytes(JSON.parse(JSON.stringify(value))).toString('utf8')
 
 async function change({ schedule }: Client): Promise<void> {
   await schedule.getHandle('report').update((previous) => ({ ...previous, spec: { intervals: [{ every: '900d' }] } }))
   await schedule.getHandle('campaign').delete()
-  await until(async () => !(await listed(schedule)).includes('campaign'), { timeoutMs: 30_000, what: 'the schedule to be gone' })
+  await until(async () => !(await listScheduleIds(schedule)).includes('campaign'), { timeoutMs: 30_000, what: 'the schedule to be gone' })
 }
 
 /** Deletes all schedules, and a search attribute that one of them uses. */
 async function destroy({ schedule, connection: { operatorService } }: Client): Promise<void> {
-  for (const id of await listed(schedule)) await schedule.getHandle(id).delete()
-  await until(async () => (await listed(schedule)).length === 0, { timeoutMs: 30_000, what: 'the schedules to be gone' })
+  for (const id of await listScheduleIds(schedule)) await schedule.getHandle(id).delete()
+  await until(async () => (await listScheduleIds(schedule)).length === 0, { timeoutMs: 30_000, what: 'the schedules to be gone' })
   await operatorService.removeSearchAttributes({ namespace: NAMESPACE, searchAttributes: ['Amount'] })
 }
 
-const EXPECTED = ['default', 'temporal-system', NAMESPACE]
+const EXPECTED_NAMESPACES = ['default', 'temporal-system', NAMESPACE]
 
-async function leftoversOf({ connection: { workflowService } }: Client): Promise<string[]> {
+async function findLeftovers({ connection: { workflowService } }: Client): Promise<string[]> {
   const { namespaces } = await workflowService.listNamespaces({ pageSize: 100 })
-  return namespaces.map(({ namespaceInfo }) => namespaceInfo?.name ?? '').filter((name) => !EXPECTED.includes(name))
+  return namespaces.map(({ namespaceInfo }) => namespaceInfo?.name ?? '').filter((name) => !EXPECTED_NAMESPACES.includes(name))
 }

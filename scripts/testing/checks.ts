@@ -2,20 +2,20 @@
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 
-export interface Check {
+export interface SourceCheck {
   name: string
   ok: boolean
   output: string
 }
 
-const LINES = 100
+const MAX_OUTPUT_LINES = 100
 
 /** Runs all checks concurrently. The output of each is truncated to 100 lines. */
-export function checkSources(root: string, signal: AbortSignal): Promise<Check[]> {
+export function checkSources(root: string, signal: AbortSignal): Promise<SourceCheck[]> {
   const bin = (name: string) => join(root, 'node_modules', '.bin', name)
-  const check = async (name: string, program: string, ...args: string[]): Promise<Check> => {
+  const check = async (name: string, program: string, ...args: string[]): Promise<SourceCheck> => {
     const result = await run({ program, args, cwd: root }, { signal, accept: [0, 1, 2] })
-    return { name, ok: result.exitCode === 0, output: clipped(`${result.stdout}${result.stderr}`.trim()) }
+    return { name, ok: result.exitCode === 0, output: truncateOutput(`${result.stdout}${result.stderr}`.trim()) }
   }
   return Promise.all([
     // Each further checker repeats much of the work, and the other checks already use the second core.
@@ -25,7 +25,9 @@ export function checkSources(root: string, signal: AbortSignal): Promise<Check[]
   ])
 }
 
-function clipped(output: string): string {
+function truncateOutput(output: string): string {
   const lines = output.split('\n')
-  return lines.length > LINES ? [...lines.slice(0, LINES), `… and ${lines.length - LINES} more lines: npm run check`].join('\n') : output
+  return lines.length > MAX_OUTPUT_LINES
+    ? [...lines.slice(0, MAX_OUTPUT_LINES), `… and ${lines.length - MAX_OUTPUT_LINES} more lines: npm run check`].join('\n')
+    : output
 }

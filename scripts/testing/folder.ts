@@ -19,18 +19,18 @@ export interface TestFolder {
   remove(): Promise<void>
 }
 
-const MEMORY = '/dev/shm'
+const TMPFS_DIR = '/dev/shm'
 const GIB = 2 ** 30
 /**
  * Free tmpfs space and free memory required, in bytes. A test file with clusters was measured at 0.5 GiB, and four run at once. The
  * remaining memory is for the servers.
  */
-export const ROOM = { files: 6 * GIB, memory: 10 * GIB }
+export const REQUIRED_SPACE = { files: 6 * GIB, memory: 10 * GIB }
 
 /** Creates the directory, and removes the directories of killed runs. If `TMPDIR` is set, it is used instead of tmpfs. */
 export async function openTestFolder(): Promise<TestFolder> {
-  const inMemory = !process.env['TMPDIR'] && (await holdsTests(MEMORY, ROOM))
-  const parent = inMemory ? MEMORY : tmpdir()
+  const inMemory = !process.env['TMPDIR'] && (await canHostTests(TMPFS_DIR, REQUIRED_SPACE))
+  const parent = inMemory ? TMPFS_DIR : tmpdir()
   await removeAbandoned(parent)
   // Keep the path short, because it contains Unix sockets, whose paths are limited to 107 bytes.
   const base = join(parent, `hf-${process.pid}`)
@@ -46,9 +46,9 @@ export async function openTestFolder(): Promise<TestFolder> {
 }
 
 /** Returns true if `folder` is on tmpfs, has enough space and memory, and supports executable files and extended attributes. */
-export async function holdsTests(folder: string, room: typeof ROOM): Promise<boolean> {
+export async function canHostTests(folder: string, required: typeof REQUIRED_SPACE): Promise<boolean> {
   const found = await statfs(folder).catch(() => undefined)
-  if (found?.type !== 0x01021994 || found.bavail * found.bsize < room.files || process.availableMemory() < room.memory) return false
+  if (found?.type !== 0x01021994 || found.bavail * found.bsize < required.files || process.availableMemory() < required.memory) return false
   const probe = join(folder, `hf-probe-${process.pid}`)
   try {
     await writeFile(probe, `#!/usr/bin/env python3\nimport os\nos.setxattr(__file__, 'user.holdfast', b'1')\n`, { mode: 0o755 })

@@ -8,7 +8,7 @@ export const FOLDERS = ['e2e', 'chaos', 'workflows', 'drivers', 'stand-ins', 're
 export class LongestFirst extends BaseSequencer {
   override async sort(files: TestSpecification[]): Promise<TestSpecification[]> {
     const root = `${this.ctx.config.root}${sep}test`
-    const place = ({ moduleId }: TestSpecification) => FOLDERS.indexOf(relative(root, moduleId).split(sep)[0] ?? '')
-    return (await super.sort(files)).sort((one, other) => place(one) - place(other))
+    const rank = ({ moduleId }: TestSpecification) => FOLDERS.indexOf(relative(root, moduleId).split(sep)[0] ?? '')
+    return (await super.sort(files)).sort((one, other) => rank(one) - rank(other))
   }
 }

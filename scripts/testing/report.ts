@@ -7,7 +7,7 @@ interface VitestReport {
   testResults: { name: string; status: string; assertionResults: { fullName: string; status: string }[] }[]
 }
 
-export interface Counts {
+export interface TestCounts {
   passed: number
   failed: number
   /** Full names of the skipped tests. */
@@ -18,8 +18,8 @@ export interface Counts {
  * Returns the test counts from a report file. A missing report, a run without passed tests, or a non-zero vitest `exitCode` (an error
  * outside any test) yields at least one failure.
  */
-export function countsOf(file: string, exitCode: number | null): Counts {
-  const report = read(file)
+export function readTestCounts(file: string, exitCode: number | null): TestCounts {
+  const report = readReport(file)
   if (!report) return { passed: 0, failed: 1, skipped: [] }
   // A file that fails to load or to set up counts as a failure, although it has no failed test.
   const broken = report.testResults.filter(
@@ -36,7 +36,7 @@ export function countsOf(file: string, exitCode: number | null): Counts {
   }
 }
 
-function read(file: string): VitestReport | undefined {
+function readReport(file: string): VitestReport | undefined {
   try {
     return JSON.parse(readFileSync(file, 'utf8')) as VitestReport
   } catch {

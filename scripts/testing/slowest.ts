@@ -11,7 +11,7 @@ export interface FileTime {
 }
 
 /** Number of files to list. HOLDFAST_SLOWEST_FILES overrides it. */
-const SLOWEST = 15
+const DEFAULT_FILE_COUNT = 15
 
 export default class SlowestFiles implements Reporter {
   private root = ''
@@ -21,13 +21,13 @@ export default class SlowestFiles implements Reporter {
   }
 
   onTestRunEnd(modules: readonly TestModule[]): void {
-    const times = modules.map((module) => ({ file: relative(this.root, module.moduleId), ...timeOf(module) }))
-    process.stdout.write(`${slowest(times, Number(process.env['HOLDFAST_SLOWEST_FILES'] ?? SLOWEST)).join('\n')}\n\n`)
+    const times = modules.map((module) => ({ file: relative(this.root, module.moduleId), ...readModuleTimes(module) }))
+    process.stdout.write(`${formatSlowestFiles(times, Number(process.env['HOLDFAST_SLOWEST_FILES'] ?? DEFAULT_FILE_COUNT)).join('\n')}\n\n`)
   }
 }
 
 /** Returns report lines for the slowest files, plus totals per folder if the run covered several folders. */
-export function slowest(files: readonly FileTime[], count = SLOWEST): string[] {
+export function formatSlowestFiles(files: readonly FileTime[], count = DEFAULT_FILE_COUNT): string[] {
   const folders = [...Map.groupBy(files, ({ file }) => file.split('/').slice(0, 2).join('/'))].map(([name, members]) => ({
     file: `${name}: ${members.length} ${members.length === 1 ? 'file' : 'files'}`,
     seconds: sum(members.map(({ seconds }) => seconds)),
@@ -36,17 +36,17 @@ export function slowest(files: readonly FileTime[], count = SLOWEST): string[] {
   return [
     'Slowest test files:',
     '    time      CPU',
-    ...ordered(files).slice(0, count).map(line),
-    ...(folders.length > 1 ? ['By folder:', ...ordered(folders).map(line)] : []),
+    ...sortSlowestFirst(files).slice(0, count).map(formatLine),
+    ...(folders.length > 1 ? ['By folder:', ...sortSlowestFirst(folders).map(formatLine)] : []),
   ]
 }
 
-const ordered = (times: readonly FileTime[]) => times.toSorted((one, other) => other.seconds - one.seconds)
-const line = ({ file, seconds, cpuSeconds }: FileTime) => `${shown(seconds)} ${shown(cpuSeconds)}  ${file}`
-const shown = (seconds: number) => `${seconds.toFixed(1)} s`.padStart(8)
+const sortSlowestFirst = (times: readonly FileTime[]) => times.toSorted((one, other) => other.seconds - one.seconds)
+const formatLine = ({ file, seconds, cpuSeconds }: FileTime) => `${formatSeconds(seconds)} ${formatSeconds(cpuSeconds)}  ${file}`
+const formatSeconds = (seconds: number) => `${seconds.toFixed(1)} s`.padStart(8)
 const sum = (values: readonly number[]) => values.reduce((total, value) => total + value, 0)
 
-function timeOf(module: TestModule): Pick<FileTime, 'seconds' | 'cpuSeconds'> {
+function readModuleTimes(module: TestModule): Pick<FileTime, 'seconds' | 'cpuSeconds'> {
   const { setupDuration, collectDuration, duration } = module.diagnostic()
   return { seconds: (setupDuration + collectDuration + duration) / 1000, cpuSeconds: module.meta().cpuSeconds ?? 0 }
 }

@@ -17,7 +17,7 @@ const LOOPBACK = ['IP:127.0.0.1', 'DNS:localhost']
  *
  * @param names - Subject alternative names, like `DNS:localhost`. Defaults to loopback.
  */
-export async function makeCertificate(dir: string, names: readonly string[] = LOOPBACK): Promise<Certificate> {
+export async function createCertificate(dir: string, names: readonly string[] = LOOPBACK): Promise<Certificate> {
   const program = findProgram('openssl')
   const at = (name: string) => join(dir, name)
   const openssl = (...args: string[]) => run({ program, args, cwd: dir })

@@ -6,12 +6,12 @@ import { run } from '../../src/process/run.ts'
 
 const KEYRING = '/usr/share/keyrings/debian-archive-keyring.gpg'
 /** Matches the dependencies that a package's programs load or call at run time. */
-const NEEDED = /^(lib(?!llvm)(?!.*perl)|zlib1g|postgresql-client-\d|valkey-tools)/
+const RUNTIME_DEPENDENCY = /^(lib(?!llvm)(?!.*perl)|zlib1g|postgresql-client-\d|valkey-tools)/
 
 /** Takes PostgreSQL 19 from experimental. All other packages come from sid. */
-const FROM_EXPERIMENTAL = 'Package: src:postgresql-19\nPin: release a=experimental\nPin-Priority: 990\n'
+const EXPERIMENTAL_PIN = 'Package: src:postgresql-19\nPin: release a=experimental\nPin-Priority: 990\n'
 
-export interface Release {
+export interface DebianRelease {
   /** Returns the names of the packages and their runtime dependencies, including the C library. */
   needs(...names: string[]): Promise<string[]>
   unpack(packages: readonly string[], folder: string): Promise<void>
@@ -23,18 +23,18 @@ export interface Release {
  * Reads the package lists of a release, like `trixie`, or of a release with its security updates, like `trixie-security`.
  * apt checks the signature of the lists against Debian's keys, and the checksum of each package against the lists.
  */
-export async function openRelease(name: string, state: string, signal?: AbortSignal): Promise<Release> {
+export async function openRelease(name: string, state: string, signal?: AbortSignal): Promise<DebianRelease> {
   const packages = join(state, 'packages')
   for (const folder of ['lists/partial', 'archives/partial', 'packages']) await mkdir(join(state, folder), { recursive: true })
   const sources = join(state, 'sources.list')
-  const debian = await mirror(signal)
+  const debian = await findDebianMirror(signal)
   const lines = [
     `${debian} ${name === 'experimental' ? 'sid' : name.replace('-security', '')}`,
     ...(name === 'experimental' ? [`${debian} ${name}`] : []),
     ...(name.endsWith('-security') ? [`${debian}-security ${name}`] : []),
   ]
   const preferences = join(state, 'preferences')
-  await writeFile(preferences, FROM_EXPERIMENTAL)
+  await writeFile(preferences, EXPERIMENTAL_PIN)
   await writeFile(sources, lines.map((line) => `deb [signed-by=${KEYRING}] ${line} main\n`).join(''))
   const settings = [
     `Dir::Etc::SourceList=${sources}`,
@@ -61,7 +61,7 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
     async needs(...names) {
       const { stdout } = await apt('install', '--simulate', ...names)
       const all = [...stdout.matchAll(/^Inst (\S+)/gm)].map(([, name = '']) => name)
-      return all.filter((name) => names.includes(name) || NEEDED.test(name))
+      return all.filter((name) => names.includes(name) || RUNTIME_DEPENDENCY.test(name))
     },
     async unpack(wanted, folder) {
       await apt('download', ...wanted)
@@ -79,7 +79,7 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
  *
  * @throws TOOL_MISSING if the package lists name no Debian mirror.
  */
-async function mirror(signal: AbortSignal | undefined): Promise<string> {
+async function findDebianMirror(signal: AbortSignal | undefined): Promise<string> {
   const args = ['indextargets', '--format', '$(ORIGIN) $(REPO_URI)', 'Created-By: Packages']
   const { stdout } = await run({ program: 'apt-get', args }, { signal })
   const [, found] = /^Debian (\S+\/debian)\/?$/m.exec(stdout) ?? []

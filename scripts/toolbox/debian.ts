@@ -2,35 +2,35 @@
 import { existsSync, readFileSync } from 'node:fs'
 import { mkdir, rm, writeFile } from 'node:fs/promises'
 import { run } from '../../src/process/run.ts'
-import type { Progress } from './ensure.ts'
-import { lookUp } from './find.ts'
-import type { Program } from './programs.ts'
-import { whileTelling } from './progress.ts'
+import type { InstallProgress } from './ensure.ts'
+import { lookUpProgram } from './find.ts'
+import type { ToolboxProgram } from './programs.ts'
+import { withProgressMessages } from './progress.ts'
 
-const MARK = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
+const FILE_MARKER = "# Put here by Holdfast's toolbox while it installs packages; removed afterwards.\n"
 /** Package scripts run this file before they start a service. Exit code 101 forbids the start. */
-const POLICY = '/usr/sbin/policy-rc.d'
+const POLICY_FILE = '/usr/sbin/policy-rc.d'
 /** Prevents the PostgreSQL package from creating and starting the cluster "main" on first installation. */
-const CLUSTER = '/etc/postgresql-common/createcluster.d/zz-holdfast.conf'
+const CREATECLUSTER_FILE = '/etc/postgresql-common/createcluster.d/zz-holdfast.conf'
 
 /** Returns the distinct Debian packages that provide the programs. */
-export function debianPackages(programs: readonly Program[]): string[] {
+export function debianPackages(programs: readonly ToolboxProgram[]): string[] {
   return [...new Set(programs.flatMap(({ from }) => ('debian' in from ? [from.debian] : [])))]
 }
 
 /** Returns true if this process runs as root and apt-get is available. */
-export function mayInstallDebian(): boolean {
-  return process.getuid?.() === 0 && lookUp('apt-get') !== undefined
+export function canInstallDebian(): boolean {
+  return process.getuid?.() === 0 && lookUpProgram('apt-get') !== undefined
 }
 
 /** Installs the packages. Does not upgrade installed packages, so that no running server is restarted. */
-export async function installDebian(packages: readonly string[], progress: Progress, signal?: AbortSignal): Promise<void> {
+export async function installDebian(packages: readonly string[], progress: InstallProgress, signal?: AbortSignal): Promise<void> {
   const env = { DEBIAN_FRONTEND: 'noninteractive', NEEDRESTART_MODE: 'l' }
   const apt = (...args: string[]) => run({ program: 'apt-get', args: ['-q', '-o', 'DPkg::Lock::Timeout=300', ...args], env }, { signal })
-  const restore = await quieten()
+  const restore = await suppressServiceStarts()
   try {
-    await whileTelling(progress, 'reading the package lists (apt-get update)', () => apt('update'))
-    await whileTelling(progress, `installing ${packages.join(', ')}`, () =>
+    await withProgressMessages(progress, 'reading the package lists (apt-get update)', () => apt('update'))
+    await withProgressMessages(progress, `installing ${packages.join(', ')}`, () =>
       apt('install', '-y', '--no-upgrade', '--no-install-recommends', ...packages),
     )
   } finally {
@@ -42,15 +42,15 @@ export async function installDebian(packages: readonly string[], progress: Progr
  * Prevents services from starting during the installation, and returns a function that undoes this. An existing policy of the system is
  * left unchanged.
  */
-async function quieten(): Promise<() => Promise<void>> {
+async function suppressServiceStarts(): Promise<() => Promise<void>> {
   const files: string[] = []
-  if (!existsSync(POLICY) || readFileSync(POLICY, 'utf8').includes(MARK)) {
-    await writeFile(POLICY, `#!/bin/sh\n${MARK}exit 101\n`, { mode: 0o755 })
-    files.push(POLICY)
+  if (!existsSync(POLICY_FILE) || readFileSync(POLICY_FILE, 'utf8').includes(FILE_MARKER)) {
+    await writeFile(POLICY_FILE, `#!/bin/sh\n${FILE_MARKER}exit 101\n`, { mode: 0o755 })
+    files.push(POLICY_FILE)
   }
   await mkdir('/etc/postgresql-common/createcluster.d', { recursive: true })
-  await writeFile(CLUSTER, `${MARK}create_main_cluster = false\n`)
-  files.push(CLUSTER)
+  await writeFile(CREATECLUSTER_FILE, `${FILE_MARKER}create_main_cluster = false\n`)
+  files.push(CREATECLUSTER_FILE)
   return async () => {
     for (const file of files) await rm(file, { force: true })
   }

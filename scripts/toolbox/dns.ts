@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface DnsRecord {
   name: string
@@ -51,22 +51,22 @@ export async function startDns(options: DnsOptions): Promise<DnsServer> {
   const port = options.port ?? (await freePort(address))
   const server = `${address}:${port}`
   const key = options.key ?? { name: 'holdfast', algorithm: 'hmac-sha256', secret: randomBytes(32).toString('base64') }
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-dns-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-dns-')
   const configFile = join(dir, 'named.conf')
-  await writeFile(configFile, configuration({ ...options, dir, address, port, key, lockFile: await lockFile() }), { mode: 0o600 })
-  if (!options.primary) await writeFile(join(dir, 'zone.db'), zoneFile(options.records, address))
+  await writeFile(configFile, renderNamedConf({ ...options, dir, address, port, key, lockFile: await lockFileOption() }), { mode: 0o600 })
+  if (!options.primary) await writeFile(join(dir, 'zone.db'), renderZoneFile(options.records, address))
   const started = await startServer({
     what: `the name server on ${server}`,
     // `-g` runs in the foreground and logs to stderr instead of syslog. One thread is enough, and stops faster.
     command: { program: findProgram('named'), args: ['-g', '-n', '1', '-c', configFile], cwd: dir },
     logFile: join(dir, 'named.log'),
-    answers: () => answers(server, options.zone),
+    answers: () => isServingZone(server, options.zone),
     cleanUp: remove,
   })
   return { server, address, port, zone: options.zone, key, ...started }
 }
 
-interface Settled extends DnsOptions {
+interface ResolvedDnsOptions extends DnsOptions {
   dir: string
   address: string
   port: number
@@ -75,13 +75,13 @@ interface Settled extends DnsOptions {
 }
 
 /** Before BIND 9.20, a second server on a machine needs `lock-file none`. Later versions reject the option. */
-async function lockFile(): Promise<string> {
+async function lockFileOption(): Promise<string> {
   const { stdout } = await run({ program: findProgram('named'), args: ['-v'] })
   return Number(/^BIND 9\.(\d+)/.exec(stdout)?.[1]) < 20 ? 'lock-file none;' : ''
 }
 
 // Sets every path explicitly, so that the server can run as any user and next to another BIND instance.
-function configuration({ dir, zone, address, port, key, lockFile, primary, notify = [] }: Settled): string {
+function renderNamedConf({ dir, zone, address, port, key, lockFile, primary, notify = [] }: ResolvedDnsOptions): string {
   const role = primary
     ? `type secondary; file "zone.db"; masterfile-format text; primaries { ${withPort(primary)}; };`
     : `type primary; file "zone.db"; allow-update { key "${key.name}"; };`
@@ -112,12 +112,12 @@ function withPort(server: string): string {
   return `${address} port ${port}`
 }
 
-function zoneFile(records: DnsRecord[], address: string): string {
+function renderZoneFile(records: DnsRecord[], address: string): string {
   const lines = records.map(({ name, type, ttl, value }) => `${name} ${ttl} IN ${type} ${value}`)
   return ['$TTL 60', '@ IN SOA ns hostmaster 1 60 60 600 5', '@ IN NS ns', `ns IN A ${address}`, ...lines, ''].join('\n')
 }
 
-async function answers(server: string, zone: string): Promise<boolean> {
+async function isServingZone(server: string, zone: string): Promise<boolean> {
   const resolver = new Resolver({ timeout: 500, tries: 1 })
   resolver.setServers([server])
   return resolver.resolveSoa(zone).then(

@@ -1,20 +1,20 @@
 /** Finds the toolbox programs on PATH or in the cache, and installs any that are missing. */
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { withLock } from '../lock.mjs'
-import { debianPackages, installDebian, mayInstallDebian } from './debian.ts'
-import { installFalkorDB, mayInstallFalkorDB } from './falkordb-install.ts'
-import { lookUp } from './find.ts'
-import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, PAIR, type Program } from './programs.ts'
-import { installReady } from './ready.ts'
-import { installFromReleases, mayUnpackDebian } from './releases.ts'
+import { debianPackages, installDebian, canInstallDebian } from './debian.ts'
+import { installFalkorDB, canInstallFalkorDB } from './falkordb-install.ts'
+import { lookUpProgram } from './find.ts'
+import { cacheDir, ENGINES, FAST_SUITE, OPTIONAL, PAIR, type ToolboxProgram } from './programs.ts'
+import { installPinned } from './ready.ts'
+import { installFromReleases, canUnpackDebian } from './releases.ts'
 
-export type Progress = (line: string) => void
+export type InstallProgress = (line: string) => void
 
 export interface EnsureOptions {
   /** The programs to install. Defaults to `PAIR` and `ENGINES`. */
-  only?: readonly Program[]
+  only?: readonly ToolboxProgram[]
   /** Receives progress messages. Defaults to stderr. */
-  progress?: Progress
+  progress?: InstallProgress
   signal?: AbortSignal
 }
 
@@ -24,10 +24,10 @@ export interface EnsureOptions {
  * @throws TOOL_MISSING if programs cannot be installed on this machine. The error names them and the next step.
  */
 export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> {
-  if (missing(options.only).length === 0) return
+  if (findMissingPrograms(options.only).length === 0) return
   const progress = options.progress ?? toStderr
   const onWait = () => progress('another run is installing programs: waiting for it')
-  await withLock(`toolbox ${cacheDir()}`, () => install(missing(options.only), progress, options.signal), {
+  await withLock(`toolbox ${cacheDir()}`, () => install(findMissingPrograms(options.only), progress, options.signal), {
     onWait,
     signal: options.signal,
   })
@@ -41,7 +41,7 @@ export async function ensureToolbox(options: EnsureOptions = {}): Promise<void> 
 export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
   await ensureToolbox({ ...options, only: FAST_SUITE })
   // The tests accept Vault or OpenBao. Vault is available only from conda-forge, which needs a conda client.
-  if (lookUp('vault') || lookUp('bao')) return
+  if (lookUpProgram('vault') || lookUpProgram('bao')) return
   const install = (program: string) => ensureToolbox({ ...options, only: OPTIONAL.filter(({ name }) => name === program) })
   await install('vault').catch(() => install('bao'))
 }
@@ -49,9 +49,10 @@ export async function ensureForFastTests(options: Omit<EnsureOptions, 'only'> = 
 /** Installs the programs of `npm run test:slow`. If an engine or another version cannot be installed, its tests are skipped. */
 export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = {}): Promise<void> {
   const progress = options.progress ?? toStderr
-  const beyond = beyondReach(missing(ENGINES))
-  for (const { message, next } of beyond.map(byHand)) progress(`${message}; tests that need it are skipped. To have it: ${next}`)
-  const programs = beyond.flatMap((way) => way.programs)
+  const uninstallable = findUninstallable(findMissingPrograms(ENGINES))
+  for (const { message, next } of uninstallable.map(toToolMissingError))
+    progress(`${message}; tests that need it are skipped. To have it: ${next}`)
+  const programs = uninstallable.flatMap((way) => way.programs)
   await ensureToolbox({ ...options, only: [...PAIR, ...ENGINES].filter((program) => !programs.includes(program)) })
   const optional = Map.groupBy(OPTIONAL, ({ name, from }) => ('release' in from ? from.release : name))
   for (const only of optional.values())
@@ -61,41 +62,41 @@ export async function ensureForSlowTests(options: Omit<EnsureOptions, 'only'> = 
     })
 }
 
-function missing(only: readonly Program[] = [...PAIR, ...ENGINES]): Program[] {
-  return only.filter(({ name }) => !lookUp(name))
+function findMissingPrograms(only: readonly ToolboxProgram[] = [...PAIR, ...ENGINES]): ToolboxProgram[] {
+  return only.filter(({ name }) => !lookUpProgram(name))
 }
 
 function toStderr(line: string): void {
   process.stderr.write(`${line}\n`)
 }
 
-async function install(programs: readonly Program[], progress: Progress, signal: AbortSignal | undefined): Promise<void> {
-  const [beyond] = beyondReach(programs)
-  if (beyond) throw byHand(beyond)
+async function install(programs: readonly ToolboxProgram[], progress: InstallProgress, signal: AbortSignal | undefined): Promise<void> {
+  const [uninstallable] = findUninstallable(programs)
+  if (uninstallable) throw toToolMissingError(uninstallable)
   const packages = debianPackages(programs)
   if (packages.length > 0) await installDebian(packages, progress, signal)
-  for (const { name, from } of programs) if ('ready' in from) await installReady(name, from.ready, progress, signal)
+  for (const { name, from } of programs) if ('ready' in from) await installPinned(name, from.ready, progress, signal)
   if (programs.some(({ from }) => 'wheel' in from)) await installFalkorDB(progress, signal)
   await installFromReleases(programs, progress, signal)
-  const still = programs.filter((program) => !lookUp(program.name))
-  if (still.length === 0) return
-  const object = still.map(({ name }) => name).join(', ')
-  const next = [...new Set(still.map(({ install }) => install))].join('; ')
+  const stillMissing = programs.filter((program) => !lookUpProgram(program.name))
+  if (stillMissing.length === 0) return
+  const object = stillMissing.map(({ name }) => name).join(', ')
+  const next = [...new Set(stillMissing.map(({ install }) => install))].join('; ')
   throw new HoldfastError('TOOL_MISSING', `installed, and yet not there: ${object}`, { object, next })
 }
 
-interface Beyond {
-  programs: readonly Program[]
+interface UninstallableGroup {
+  programs: readonly ToolboxProgram[]
   /** The prerequisite that this machine lacks. */
   takes: string
   next: string
 }
 
 /** Returns the programs that cannot be installed on this machine, grouped by the missing prerequisite. */
-function beyondReach(programs: readonly Program[]): Beyond[] {
-  const debian = mayInstallDebian() ? [] : programs.filter(({ from }) => 'debian' in from)
-  const wheel = mayInstallFalkorDB() ? [] : programs.filter(({ from }) => 'wheel' in from)
-  const release = mayUnpackDebian() ? [] : programs.filter(({ from }) => 'release' in from)
+function findUninstallable(programs: readonly ToolboxProgram[]): UninstallableGroup[] {
+  const debian = canInstallDebian() ? [] : programs.filter(({ from }) => 'debian' in from)
+  const wheel = canInstallFalkorDB() ? [] : programs.filter(({ from }) => 'wheel' in from)
+  const release = canUnpackDebian() ? [] : programs.filter(({ from }) => 'release' in from)
   const command = `sudo apt-get install --no-install-recommends ${debianPackages(debian).join(' ')}`
   return [
     { programs: debian, takes: 'root and apt-get', next: command },
@@ -104,7 +105,7 @@ function beyondReach(programs: readonly Program[]): Beyond[] {
   ].filter((way) => way.programs.length > 0)
 }
 
-function byHand({ programs, takes, next }: Beyond): HoldfastError {
+function toToolMissingError({ programs, takes, next }: UninstallableGroup): HoldfastError {
   const names = programs.map(({ name }) => name).join(', ')
   return new HoldfastError('TOOL_MISSING', `missing on this machine, and installing it takes ${takes}: ${names}`, { object: names, next })
 }

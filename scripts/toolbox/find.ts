@@ -10,7 +10,7 @@ import { cacheBin, pinnedBin, POSTGRES_BIN, POSTGRES_PACKAGE, PROGRAMS } from '.
  * @throws TOOL_MISSING if it is not installed. The error names the command that installs it.
  */
 export function findProgram(name: string): string {
-  const found = lookUp(name)
+  const found = lookUpProgram(name)
   if (found) return found
   const program = PROGRAMS.find((known) => known.name === name)
   throw new HoldfastError('TOOL_MISSING', `the program ${name} is neither on PATH nor in ${cacheBin()}`, {
@@ -20,7 +20,7 @@ export function findProgram(name: string): string {
 }
 
 /** Like `findProgram`, but returns undefined if the program is missing. A name that ends in `.so` is a PostgreSQL extension. */
-export function lookUp(name: string): string | undefined {
+export function lookUpProgram(name: string): string | undefined {
   if (name.endsWith('.so')) return [join(POSTGRES_BIN, '../lib', name)].find(existsSync)
   const onPath = (process.env.PATH ?? '').split(delimiter).filter((folder) => folder.startsWith('/'))
   const from = PROGRAMS.find((program) => program.name === name)?.from

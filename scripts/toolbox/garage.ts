@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface GarageServer extends Server {
   endpoint: string
@@ -18,7 +18,7 @@ export interface GarageServer extends Server {
 /** Starts Garage in a temporary folder, and resolves once its bucket exists. */
 export async function startGarage(): Promise<GarageServer> {
   const program = findProgram('garage')
-  const { dir, remove } = await serverFolder(undefined, 'holdfast-garage-')
+  const { dir, remove } = await createServerDir(undefined, 'holdfast-garage-')
   const [rpcPort, s3Port] = [await freePort(), await freePort()]
   const [region, bucket, configFile] = ['garage', 'backups', join(dir, 'garage.toml')]
   const settings = [

@@ -8,7 +8,7 @@ import { createInterface } from 'node:readline'
 import { join } from 'node:path'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { postmasterCommand } from './postgres.ts'
-import { type Answer, type Verb, socketOf } from './supervisor-client.ts'
+import { type SupervisorReply, type SupervisorVerb, controlSocketPath } from './supervisor-client.ts'
 
 /** The content of `<dir>/site.json`. */
 export interface SiteFile {
@@ -23,7 +23,7 @@ const STOP_MS = 60_000
 const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 
 /** Tracks whether the postmaster of one site should run, is masked and is running. */
-class Keeper {
+class PostmasterSupervisor {
   private readonly dir: string
   private readonly site: SiteFile
   private wanted = false
@@ -46,7 +46,7 @@ class Keeper {
     appendFileSync(join(this.dir, 'supervisor.log'), `${new Date().toISOString()} ${line}\n`)
   }
 
-  async answer(verb: Verb): Promise<Answer> {
+  async answer(verb: SupervisorVerb): Promise<SupervisorReply> {
     this.log(verb)
     switch (verb) {
       case 'start':
@@ -67,7 +67,7 @@ class Keeper {
     }
   }
 
-  private status(): Answer {
+  private status(): SupervisorReply {
     const state = this.child
       ? `up, postmaster ${this.child.pid}`
       : `down${this.lastExit === undefined ? '' : `, last exit ${this.lastExit}`}`
@@ -75,7 +75,7 @@ class Keeper {
   }
 
   /** Starts the postmaster and waits until it accepts connections. If it exits instead, the reply contains the end of its log. */
-  private async start(): Promise<Answer> {
+  private async start(): Promise<SupervisorReply> {
     if (this.masked) return { exitCode: 4, message: 'masked: a start is refused' }
     this.wanted = true
     clearTimeout(this.retry)
@@ -125,7 +125,7 @@ class Keeper {
     return Number(lines[0]) === pid && /^(ready|standby)\s*$/.test(lines[7] ?? '')
   }
 
-  async stop(): Promise<Answer> {
+  async stop(): Promise<SupervisorReply> {
     this.wanted = false
     clearTimeout(this.retry)
     const child = this.child
@@ -158,24 +158,24 @@ class Keeper {
 /** Serves commands on the control socket in `dir` until SIGTERM, SIGINT or SIGHUP. Then stops PostgreSQL and returns the exit code. */
 export async function keepUp(dir: string): Promise<number> {
   const site = JSON.parse(await readFile(join(dir, 'site.json'), 'utf8')) as SiteFile
-  const keeper = new Keeper(dir, site)
+  const supervisor = new PostmasterSupervisor(dir, site)
   const server = createServer((socket) => {
     socket.on('error', () => {})
     createInterface(socket).once('line', (line) => {
-      void keeper
-        .answer(line as Verb)
-        .catch((error: Error): Answer => ({ exitCode: 1, message: error.message }))
+      void supervisor
+        .answer(line as SupervisorVerb)
+        .catch((error: Error): SupervisorReply => ({ exitCode: 1, message: error.message }))
         .then((answer) => socket.end(JSON.stringify(answer)))
     })
   })
-  await rm(socketOf(dir), { force: true })
-  await new Promise<void>((resolve, reject) => server.once('error', reject).listen(socketOf(dir), resolve))
-  keeper.log(`keeps ${site.dataDir} up`)
+  await rm(controlSocketPath(dir), { force: true })
+  await new Promise<void>((resolve, reject) => server.once('error', reject).listen(controlSocketPath(dir), resolve))
+  supervisor.log(`keeps ${site.dataDir} up`)
   await new Promise<void>((resolve) => {
     for (const signal of ['SIGTERM', 'SIGINT', 'SIGHUP'] as const) process.once(signal, () => resolve())
   })
-  await keeper.end()
-  keeper.log('ended')
+  await supervisor.end()
+  supervisor.log('ended')
   server.close()
   return 0
 }

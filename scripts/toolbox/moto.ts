@@ -7,7 +7,7 @@ import { withLock } from '../lock.mjs'
 import { freePort } from './ports.ts'
 import { cacheDir } from './programs.ts'
 import { installPython } from './python.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 const VERSION = '5.2.5'
 
@@ -20,7 +20,7 @@ export async function startMoto(): Promise<MotoServer> {
   const installed = await ensureMoto()
   const port = await freePort()
   const endpoint = `http://127.0.0.1:${port}`
-  const { dir, remove } = await serverFolder(undefined, 'holdfast-moto-')
+  const { dir, remove } = await createServerDir(undefined, 'holdfast-moto-')
   const server = await startServer({
     what: `moto on ${endpoint}`,
     command: {

@@ -3,7 +3,7 @@ import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface NatsOptions {
   /** Directory for the configuration, log and streams. Defaults to a temporary directory that `stop()` removes. */
@@ -33,11 +33,11 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
   const program = findProgram('nats-server')
   const port = options.port ?? (await freePort())
   const monitorPort = await freePort()
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-nats-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-nats-')
   const storeDir = options.storeDir ?? dir
   const configFile = join(dir, 'nats.conf')
   // The token goes into a file, because all users of the machine can read command-line arguments.
-  await writeFile(configFile, configuration(options, port, monitorPort, storeDir), { mode: 0o600 })
+  await writeFile(configFile, renderConfig(options, port, monitorPort, storeDir), { mode: 0o600 })
   await chmod(configFile, 0o600)
   const monitorUrl = `http://127.0.0.1:${monitorPort}`
   const server = await startServer({
@@ -50,7 +50,7 @@ export async function startNats(options: NatsOptions = {}): Promise<NatsServer> 
   return { url: `nats://127.0.0.1:${port}`, monitorUrl, port, dir, storeDir, ...server }
 }
 
-function configuration({ domain, token, config }: NatsOptions, port: number, monitorPort: number, storeDir: string): string {
+function renderConfig({ domain, token, config }: NatsOptions, port: number, monitorPort: number, storeDir: string): string {
   const lines = [
     `listen: "127.0.0.1:${port}"`,
     `http: "127.0.0.1:${monitorPort}"`,

@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { FailoverGroupConfig, SiteConfig } from '../../src/config/schema.ts'
 import { stopProcessesIn } from '../../src/process/in-folder.ts'
-import { readPidFile, removeSegment } from '../../src/failover/database/shared-memory.ts'
+import { readPidFile, removeSharedMemory } from '../../src/failover/database/shared-memory.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
 import { freePortOn } from './ports.ts'
@@ -12,14 +12,14 @@ import {
   createCluster,
   OS_USER,
   postgresBin,
-  postgresFolder,
+  createPostgresDir,
   type PostgresVersion,
   queryOnce,
-  reachableFolder,
+  createAccessibleTempDir,
   type Row,
-  settingsLines,
+  formatPostgresSettings,
 } from './postgres.ts'
-import { type Answer, ask, socketOf, type Verb } from './supervisor-client.ts'
+import { type SupervisorReply, sendSupervisorCommand, controlSocketPath, type SupervisorVerb } from './supervisor-client.ts'
 
 const SUPERVISOR = fileURLToPath(new URL('./supervisor.ts', import.meta.url))
 
@@ -46,7 +46,7 @@ export interface PairSite {
   connection(db?: string): string
   query(sql: string, db?: string): Promise<Row[]>
   /** Sends a command directly to the socket of the site's supervisor. */
-  supervise(verb: Verb): Promise<Answer>
+  supervise(verb: SupervisorVerb): Promise<SupervisorReply>
 }
 
 export interface Pair {
@@ -61,7 +61,7 @@ export interface Pair {
 
 /** Creates and starts both sites. Resolves once the standby streams from the primary. */
 export async function createPair(options: PairOptions = {}): Promise<Pair> {
-  const dir = options.dir ?? (await reachableFolder('holdfast-pair-'))
+  const dir = options.dir ?? (await createAccessibleTempDir('holdfast-pair-'))
   const addresses = { east: '127.0.0.2', west: '127.0.0.3' }
   const port = options.port ?? (await freePortOn(Object.values(addresses)))
   const slot = options.slot ?? 'holdfast_west'
@@ -81,8 +81,8 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
     })
     try {
       if (dbname !== 'postgres') await seed.query(`create database "${dbname}"`)
-      await seed.query(replicationRole(slot))
-      await postgresFolder(join(dir, 'west'), 0o755)
+      await seed.query(replicationSetupSql(slot))
+      await createPostgresDir(join(dir, 'west'), 0o755)
       await seed.basebackupTo(join(dir, 'west', 'data'), ['-R', '-S', slot])
       await configureStandby(join(dir, 'west'), addresses, port, slot)
     } finally {
@@ -109,7 +109,7 @@ export async function createPair(options: PairOptions = {}): Promise<Pair> {
 /**
  * Returns SQL that creates the standby's replication slot, and the role `repl` with the minimum privileges for streaming and `pg_rewind`.
  */
-export function replicationRole(slot: string): string {
+export function replicationSetupSql(slot: string): string {
   const functions = [
     'pg_ls_dir(text, boolean, boolean)',
     'pg_stat_file(text, boolean)',
@@ -124,17 +124,17 @@ export function replicationRole(slot: string): string {
 }
 
 async function configureStandby(dir: string, addresses: { east: string; west: string }, port: number, slot: string): Promise<void> {
-  await postgresFolder(join(dir, 'socket'), 0o755)
+  await createPostgresDir(join(dir, 'socket'), 0o755)
   await appendFile(
     join(dir, 'data', 'postgresql.conf'),
-    settingsLines({
+    formatPostgresSettings({
       listen_addresses: addresses.west,
       unix_socket_directories: join(dir, 'socket'),
       cluster_name: 'west',
     }),
   )
   const primary = `host=${addresses.east} port=${port} user=repl application_name=west`
-  await writeFile(join(dir, 'data', 'postgresql.auto.conf'), settingsLines({ primary_conninfo: primary, primary_slot_name: slot }))
+  await writeFile(join(dir, 'data', 'postgresql.auto.conf'), formatPostgresSettings({ primary_conninfo: primary, primary_slot_name: slot }))
 }
 
 async function superviseSite(name: string, dir: string, address: string, port: number, dbname: string, options: PairOptions) {
@@ -147,8 +147,11 @@ async function superviseSite(name: string, dir: string, address: string, port: n
     { program: 'setpriv', args: ['--pdeathsig', 'TERM', process.execPath, SUPERVISOR, 'run', dir], cwd: '/' },
     { logFile: join(dir, 'supervisor.log') },
   )
-  await until(() => ask(dir, 'status').catch(() => false as const), { timeoutMs: 30_000, what: `the supervisor at ${socketOf(dir)}` })
-  const command = (verb: Verb) => [process.execPath, SUPERVISOR, verb, dir]
+  await until(() => sendSupervisorCommand(dir, 'status').catch(() => false as const), {
+    timeoutMs: 30_000,
+    what: `the supervisor at ${controlSocketPath(dir)}`,
+  })
+  const command = (verb: SupervisorVerb) => [process.execPath, SUPERVISOR, verb, dir]
   const config: SiteConfig = {
     host: name,
     address,
@@ -166,19 +169,19 @@ async function superviseSite(name: string, dir: string, address: string, port: n
     supervisorPid: daemon.pid,
     connection: (db = dbname) => `host=${address} port=${port} user=postgres dbname=${db}`,
     query: (sql: string, db = dbname) => queryOnce({ host: address, port, user: 'postgres', database: db }, sql),
-    supervise: (verb: Verb) => ask(dir, verb),
+    supervise: (verb: SupervisorVerb) => sendSupervisorCommand(dir, verb),
     async end() {
       await daemon.stop({ graceMs: 20_000 })
-      await clearAway(dataDir)
+      await removePostmasterLeftovers(dataDir)
     },
   }
 }
 
 /** Removes the backends and the shared memory segment that outlive a killed postmaster. */
-async function clearAway(dataDir: string): Promise<void> {
+async function removePostmasterLeftovers(dataDir: string): Promise<void> {
   const segment = (await readPidFile({ dataDir }))?.segment
   await stopProcessesIn(dataDir, 2_000)
-  if (segment) await removeSegment(segment)
+  if (segment) await removeSharedMemory(segment)
 }
 
 /** Waits up to a minute until a standby streams from the site. */

@@ -2,9 +2,9 @@
 import { chmod, chown, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
-import { osUser } from '../../src/process/user.ts'
+import { lookUpOsUser } from '../../src/process/user.ts'
 import { findProgram } from './find.ts'
-import { OS_USER, postgresFolder } from './postgres.ts'
+import { OS_USER, createPostgresDir } from './postgres.ts'
 
 export type BackrestRepo =
   | { type: 'posix'; path: string }
@@ -36,10 +36,10 @@ export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass,
   await mkdir(dir, { recursive: true })
   await chmod(dir, 0o755)
   const folders = { 'lock-path': join(dir, 'lock'), 'log-path': join(dir, 'log'), 'spool-path': join(dir, 'spool') }
-  for (const folder of Object.values(folders)) await postgresFolder(folder)
-  if (repo.type === 'posix') await postgresFolder(repo.path, 0o750)
+  for (const folder of Object.values(folders)) await createPostgresDir(folder)
+  if (repo.type === 'posix') await createPostgresDir(repo.path, 0o750)
   const global = {
-    ...repoLines(repo),
+    ...repoSettings(repo),
     ...folders,
     ...(cipherPass ? { 'repo1-cipher-type': 'aes-256-cbc', 'repo1-cipher-pass': cipherPass } : {}),
     // Only Holdfast expires backups. The high retention count also silences the warning about an unbounded repository.
@@ -53,8 +53,8 @@ export async function writePgbackrestConfig({ dir, stanza, pg, repo, cipherPass,
   }
   const cluster = { 'pg1-path': pg.path, 'pg1-port': String(pg.port), 'pg1-socket-path': pg.socketDir, 'pg1-user': 'postgres' }
   const file = join(dir, 'pgbackrest.conf')
-  await writeFile(file, section('global', global) + section(stanza, cluster), { mode: 0o640 })
-  const owner = OS_USER === undefined ? undefined : osUser(OS_USER)
+  await writeFile(file, renderSection('global', global) + renderSection(stanza, cluster), { mode: 0o640 })
+  const owner = OS_USER === undefined ? undefined : lookUpOsUser(OS_USER)
   if (owner) await chown(file, 0, owner.gid)
   return file
 }
@@ -74,7 +74,7 @@ export async function createStanza(configFile: string, stanza: string): Promise<
   })
 }
 
-function repoLines(repo: BackrestRepo): Record<string, string> {
+function repoSettings(repo: BackrestRepo): Record<string, string> {
   if (repo.type === 'posix') return { 'repo1-type': 'posix', 'repo1-path': repo.path }
   const url = new URL(repo.endpoint)
   // pgBackRest matches a certificate against host names, but not against IP addresses.
@@ -93,7 +93,7 @@ function repoLines(repo: BackrestRepo): Record<string, string> {
   }
 }
 
-function section(name: string, lines: Record<string, string>): string {
+function renderSection(name: string, lines: Record<string, string>): string {
   return `[${name}]\n${Object.entries(lines)
     .map(([key, value]) => `${key}=${value}\n`)
     .join('')}\n`

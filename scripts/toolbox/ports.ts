@@ -3,13 +3,13 @@ import { createSocket } from 'node:dgram'
 import { createServer, type Server } from 'node:net'
 import { HoldfastError } from '../../src/core/errors.ts'
 
-const FIRST = 20_000
+const FIRST_PORT = 20_000
 const SLICES = 96
-const SLICE = 125
-const ALL = SLICES * SLICE
+const SLICE_SIZE = 125
+const PORT_COUNT = SLICES * SLICE_SIZE
 
 // Test files run in separate processes with adjacent PIDs. Each starts in a different slice of the range to avoid collisions.
-let next = (process.pid % SLICES) * SLICE
+let next = (process.pid % SLICES) * SLICE_SIZE
 
 /**
  * Returns a free port and reserves it for the lifetime of this process, so that a server can be stopped and restarted on it.
@@ -22,13 +22,17 @@ export function freePort(address = '127.0.0.1'): Promise<number> {
 
 /** Like `freePort`, but the port is free for TCP and UDP on all of the addresses. */
 export async function freePortOn(addresses: readonly string[]): Promise<number> {
-  for (let tries = 0; tries < ALL; tries++) {
-    const port = FIRST + (next++ % ALL)
-    if ((await freeEverywhere(port, addresses)) && (await reservePort(port))) return port
+  for (let tries = 0; tries < PORT_COUNT; tries++) {
+    const port = FIRST_PORT + (next++ % PORT_COUNT)
+    if ((await isFreeOnAll(port, addresses)) && (await reservePort(port))) return port
   }
-  throw new HoldfastError('NOT_FOUND', `no port from ${FIRST} to ${FIRST + ALL - 1} is free on ${addresses.join(' and ')}`, {
-    next: 'stop what listens there: ss -ltnp',
-  })
+  throw new HoldfastError(
+    'NOT_FOUND',
+    `no port from ${FIRST_PORT} to ${FIRST_PORT + PORT_COUNT - 1} is free on ${addresses.join(' and ')}`,
+    {
+      next: 'stop what listens there: ss -ltnp',
+    },
+  )
 }
 
 const reserved: Server[] = []
@@ -40,42 +44,47 @@ const reserved: Server[] = []
 export function reservePort(port: number): Promise<boolean> {
   if (process.platform !== 'linux') return Promise.resolve(true)
   return new Promise((resolve, reject) => {
-    const note = createServer()
-    note.once('error', (error: NodeJS.ErrnoException) => (error.code === 'EADDRINUSE' ? resolve(false) : reject(error)))
-    note.listen({ path: `\0holdfast-port-${port}` }, () => {
-      note.unref()
-      reserved.push(note)
+    const reservation = createServer()
+    reservation.once('error', (error: NodeJS.ErrnoException) => (error.code === 'EADDRINUSE' ? resolve(false) : reject(error)))
+    reservation.listen({ path: `\0holdfast-port-${port}` }, () => {
+      reservation.unref()
+      reserved.push(reservation)
       resolve(true)
     })
   })
 }
 
-async function freeEverywhere(port: number, addresses: readonly string[]): Promise<boolean> {
-  for (const address of addresses) if (!(await tcpFree(port, address)) || !(await udpFree(port, address))) return false
+async function isFreeOnAll(port: number, addresses: readonly string[]): Promise<boolean> {
+  for (const address of addresses) if (!(await isTcpPortFree(port, address)) || !(await isUdpPortFree(port, address))) return false
   return true
 }
 
-function tcpFree(port: number, host: string): Promise<boolean> {
+function isTcpPortFree(port: number, host: string): Promise<boolean> {
   return new Promise((resolve, reject) => {
     const server = createServer()
-    server.once('error', (error) => refused(error, host, resolve, reject))
+    server.once('error', (error) => handleBindError(error, host, resolve, reject))
     server.listen({ port, host, exclusive: true }, () => server.close(() => resolve(true)))
   })
 }
 
-function udpFree(port: number, address: string): Promise<boolean> {
+function isUdpPortFree(port: number, address: string): Promise<boolean> {
   return new Promise((resolve, reject) => {
     const socket = createSocket('udp4')
     socket.once('error', (error) => {
       socket.close()
-      refused(error, address, resolve, reject)
+      handleBindError(error, address, resolve, reject)
     })
     socket.bind({ port, address, exclusive: true }, () => socket.close(() => resolve(true)))
   })
 }
 
 /** Resolves to false if the port is in use. Rejects on any other error, which means that the address is unusable. */
-function refused(error: NodeJS.ErrnoException, address: string, resolve: (free: boolean) => void, reject: (error: Error) => void): void {
+function handleBindError(
+  error: NodeJS.ErrnoException,
+  address: string,
+  resolve: (free: boolean) => void,
+  reject: (error: Error) => void,
+): void {
   const next = 'check that the address exists on this machine: ip address show'
   if (error.code === 'EADDRINUSE') resolve(false)
   else reject(new HoldfastError('NOT_FOUND', `no port can be had on ${address}: ${error.message}`, { object: address, next, cause: error }))

@@ -87,7 +87,7 @@ export function postmasterCommand(dataDir: string, binDir = POSTGRES_BIN, user =
 }
 
 /** Returns the UID and GID of `OS_USER`, or undefined if PostgreSQL runs as the current user. */
-async function ownerIds(): Promise<{ uid: number; gid: number } | undefined> {
+async function readOwnerIds(): Promise<{ uid: number; gid: number } | undefined> {
   if (OS_USER === undefined) return undefined
   const line = (await readFile('/etc/passwd', 'utf8')).split('\n').find((entry) => entry.startsWith(`${OS_USER}:`))
   if (!line) throw new Error(`no OS user ${OS_USER}: install ${POSTGRES_PACKAGE}`)
@@ -96,16 +96,16 @@ async function ownerIds(): Promise<{ uid: number; gid: number } | undefined> {
 }
 
 /** Creates a directory owned by `OS_USER`, and returns its path. */
-export async function postgresFolder(path: string, mode = 0o700): Promise<string> {
+export async function createPostgresDir(path: string, mode = 0o700): Promise<string> {
   await mkdir(path, { recursive: true })
   await chmod(path, mode)
-  const owner = await ownerIds()
+  const owner = await readOwnerIds()
   if (owner) await chown(path, owner.uid, owner.gid)
   return path
 }
 
 /** Creates a temporary directory with mode 0755, so that `OS_USER` can traverse it. */
-export async function reachableFolder(prefix: string): Promise<string> {
+export async function createAccessibleTempDir(prefix: string): Promise<string> {
   const dir = await mkdtemp(join(tmpdir(), prefix))
   await chmod(dir, 0o755)
   return dir
@@ -130,7 +130,7 @@ const DEFAULTS = {
 }
 
 /** Formats settings as postgresql.conf lines. They can be appended, because the last occurrence of a name wins. */
-export function settingsLines(settings: Record<string, string>): string {
+export function formatPostgresSettings(settings: Record<string, string>): string {
   return Object.entries(settings)
     .map(([key, value]) => `${key} = '${value.replaceAll("'", "''")}'\n`)
     .join('')
@@ -153,20 +153,20 @@ export async function queryOnce(connection: { host: string; port: number; user: 
 /** Initializes a cluster with data checksums and trust authentication on loopback. Starts it unless `options.start` is false. */
 export async function createCluster(options: ClusterOptions = {}): Promise<Cluster> {
   const binDir = postgresBin(options.version)
-  const dir = options.dir ?? (await reachableFolder('holdfast-pg-'))
+  const dir = options.dir ?? (await createAccessibleTempDir('holdfast-pg-'))
   await mkdir(dir, { recursive: true })
   await chmod(dir, 0o755)
-  const dataDir = await postgresFolder(join(dir, 'data'))
-  const socketDir = await postgresFolder(join(dir, 'socket'), 0o755)
-  const how = ['-U', 'postgres', '-A', 'trust', '-k', '-N', '-E', 'UTF8', '--locale=C.UTF-8', ...(options.initdb ?? [])]
-  await initDataDir(dataDir, [binDir, ...how], async (target) => {
-    await run(postgresCommand('initdb', ['-D', target, ...how], {}, binDir))
+  const dataDir = await createPostgresDir(join(dir, 'data'))
+  const socketDir = await createPostgresDir(join(dir, 'socket'), 0o755)
+  const initdbArgs = ['-U', 'postgres', '-A', 'trust', '-k', '-N', '-E', 'UTF8', '--locale=C.UTF-8', ...(options.initdb ?? [])]
+  await initDataDir(dataDir, [binDir, ...initdbArgs], async (target) => {
+    await run(postgresCommand('initdb', ['-D', target, ...initdbArgs], {}, binDir))
   })
   const address = options.address ?? '127.0.0.1'
   const port = options.port ?? (await freePort(address))
   await appendFile(
     join(dataDir, 'postgresql.conf'),
-    settingsLines({
+    formatPostgresSettings({
       ...DEFAULTS,
       listen_addresses: address,
       port: String(port),
@@ -186,7 +186,7 @@ export async function createCluster(options: ClusterOptions = {}): Promise<Clust
   return cluster
 }
 
-interface Place {
+interface ClusterLocation {
   dir: string
   address: string
   port: number
@@ -197,7 +197,7 @@ interface Place {
  * Returns a handle for an existing cluster without starting it. `dir` must contain `data` and `socket`, configured for the address and
  * port.
  */
-export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Place): Cluster {
+export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: ClusterLocation): Cluster {
   const dataDir = join(dir, 'data')
   const socketDir = join(dir, 'socket')
   const logFile = join(dir, 'postgres.log')
@@ -248,7 +248,7 @@ export function openCluster({ dir, address, port, binDir = POSTGRES_BIN }: Place
     start,
     stop,
     async basebackupTo(target, args = []) {
-      await postgresFolder(target)
+      await createPostgresDir(target)
       const from = ['-h', address, '-p', String(port), '-U', user, '-c', 'fast', '-X', 'stream']
       await run(postgresCommand('pg_basebackup', ['-D', target, ...from, ...args], {}, binDir))
     },

@@ -3,16 +3,16 @@ import { createHash } from 'node:crypto'
 import { existsSync, readFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
-import { OPTIONAL_READY, PAIR_READY, type Ready } from './ready-programs.ts'
+import { OPTIONAL_PINNED, PAIR_PINNED, type PinnedOrigins } from './ready-programs.ts'
 
 /** The PostgreSQL major version of each Debian release. */
-const POSTGRES_OF: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
+const POSTGRES_BY_RELEASE: Readonly<Record<string, number>> = { bookworm: 15, trixie: 17, forky: 18 }
 const RELEASE = existsSync('/etc/os-release') ? /^VERSION_CODENAME=(\w+)/m.exec(readFileSync('/etc/os-release', 'utf8'))?.[1] : undefined
-const POSTGRES = POSTGRES_OF[RELEASE ?? ''] ?? 15
+const POSTGRES_MAJOR = POSTGRES_BY_RELEASE[RELEASE ?? ''] ?? 15
 
 /** The programs of a single PostgreSQL version. The wrappers on PATH would select a version by cluster. */
-export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES}/bin`
-export const POSTGRES_PACKAGE = `postgresql-${POSTGRES}`
+export const POSTGRES_BIN = `/usr/lib/postgresql/${POSTGRES_MAJOR}/bin`
+export const POSTGRES_PACKAGE = `postgresql-${POSTGRES_MAJOR}`
 
 /** Debian packages, and the programs used from each, for two PostgreSQL sites, their repository and their name server. */
 const PAIR_DEBIAN = {
@@ -97,57 +97,57 @@ const MATRIX_RELEASES = {
 /** The PyPI wheel that contains the FalkorDB server. */
 export const FALKORDB_WHEEL = 'falkordblite==0.10.0'
 
-export interface FromRelease {
+export interface ReleasePackage {
   release: string
   package: string
   /** Path in the package. */
   path: string
 }
 
-export interface Program {
+export interface ToolboxProgram {
   name: string
   /** The program's origin: a Debian package, a pinned download, a PyPI wheel, or another Debian release. */
-  from: { debian: string } | { ready: Ready } | { wheel: string } | FromRelease
+  from: { debian: string } | { ready: PinnedOrigins } | { wheel: string } | ReleasePackage
   /** The command that installs the program, for error messages. */
   install: string
 }
 
 /** The programs that the quickstart and the benchmarks need. */
-export const PAIR: readonly Program[] = [...debian(PAIR_DEBIAN), ...ready(PAIR_READY)]
+export const PAIR: readonly ToolboxProgram[] = [...debianPrograms(PAIR_DEBIAN), ...pinnedPrograms(PAIR_PINNED)]
 
-const FALKORDB: readonly Program[] = ['falkordb-redis-server', 'falkordb-check-rdb'].map((name) => ({
+const FALKORDB: readonly ToolboxProgram[] = ['falkordb-redis-server', 'falkordb-check-rdb'].map((name) => ({
   name,
   from: { wheel: FALKORDB_WHEEL },
   install: `npm run toolbox -- ${name}`,
 }))
 
 /** The programs for testing the drivers of other engines. */
-export const ENGINES: readonly Program[] = [...debian(ENGINES_DEBIAN), ...released(ENGINES_RELEASES), ...FALKORDB]
+export const ENGINES: readonly ToolboxProgram[] = [...debianPrograms(ENGINES_DEBIAN), ...releasePrograms(ENGINES_RELEASES), ...FALKORDB]
 
 const SLOW_SUITE_PACKAGES = [`${POSTGRES_PACKAGE}-cron`, 'gnupg', 'prometheus', 'prometheus-alertmanager']
 
 /** The programs that `npm test` needs, apart from a Vault server. All are available prebuilt. */
-export const FAST_SUITE: readonly Program[] = [...PAIR, ...ENGINES].filter(
+export const FAST_SUITE: readonly ToolboxProgram[] = [...PAIR, ...ENGINES].filter(
   ({ from }) => !('debian' in from && SLOW_SUITE_PACKAGES.includes(from.debian)),
 )
 
 /** Programs that tests use if they can be installed: other S3 servers, other versions and other engines. */
-export const OPTIONAL: readonly Program[] = [...ready(OPTIONAL_READY), ...released(OPTIONAL_RELEASES)]
+export const OPTIONAL: readonly ToolboxProgram[] = [...pinnedPrograms(OPTIONAL_PINNED), ...releasePrograms(OPTIONAL_RELEASES)]
 
 /** Every program of the toolbox. */
-export const PROGRAMS: readonly Program[] = [...PAIR, ...ENGINES, ...OPTIONAL, ...released(MATRIX_RELEASES)]
+export const PROGRAMS: readonly ToolboxProgram[] = [...PAIR, ...ENGINES, ...OPTIONAL, ...releasePrograms(MATRIX_RELEASES)]
 
-function debian(packages: Readonly<Record<string, readonly string[]>>): Program[] {
+function debianPrograms(packages: Readonly<Record<string, readonly string[]>>): ToolboxProgram[] {
   return Object.entries(packages).flatMap(([pkg, names]) =>
     names.map((name) => ({ name, from: { debian: pkg }, install: `apt-get install --no-install-recommends ${pkg}` })),
   )
 }
 
-function ready(programs: Readonly<Record<string, Ready>>): Program[] {
+function pinnedPrograms(programs: Readonly<Record<string, PinnedOrigins>>): ToolboxProgram[] {
   return Object.entries(programs).map(([name, from]) => ({ name, from: { ready: from }, install: `npm run toolbox -- ${name}` }))
 }
 
-function released(programs: Readonly<Record<string, readonly [release: string, pkg: string, path: string]>>): Program[] {
+function releasePrograms(programs: Readonly<Record<string, readonly [release: string, pkg: string, path: string]>>): ToolboxProgram[] {
   return Object.entries(programs).map(([name, [release, pkg, path]]) => ({
     name,
     from: { release, package: pkg, path },
@@ -166,6 +166,6 @@ export function cacheBin(): string {
 }
 
 /** Returns the directory of a pinned program. Its name is a hash of the pins, so changing a pin triggers a new installation. */
-export function pinnedBin(from: Ready): string {
+export function pinnedBin(from: PinnedOrigins): string {
   return join(cacheBin(), createHash('sha256').update(JSON.stringify(from)).digest('hex').slice(0, 12))
 }

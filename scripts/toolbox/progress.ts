@@ -1,17 +1,17 @@
 /** Progress messages for slow installation steps. */
-import type { Progress } from './ensure.ts'
+import type { InstallProgress } from './ensure.ts'
 
 const EVERY_MS = 10_000
 
 /** Runs `work`, and reports progress at the start, every ten seconds and on success. */
-export async function whileTelling<T>(progress: Progress, what: string, work: () => Promise<T>): Promise<T> {
+export async function withProgressMessages<T>(progress: InstallProgress, label: string, work: () => Promise<T>): Promise<T> {
   const started = Date.now()
   const seconds = () => Math.round((Date.now() - started) / 1000)
-  progress(`${what} …`)
-  const ticker = setInterval(() => progress(`${what}: ${seconds()} s`), EVERY_MS)
+  progress(`${label} …`)
+  const ticker = setInterval(() => progress(`${label}: ${seconds()} s`), EVERY_MS)
   try {
     const result = await work()
-    progress(`${what}: done in ${seconds()} s`)
+    progress(`${label}: done in ${seconds()} s`)
     return result
   } finally {
     clearInterval(ticker)

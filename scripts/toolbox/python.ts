@@ -2,26 +2,26 @@
 import { rm } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { run } from '../../src/process/run.ts'
-import { installDebian, mayInstallDebian } from './debian.ts'
+import { installDebian, canInstallDebian } from './debian.ts'
 
 /**
  * Runs `pip install` with `args` into `folder`.
  *
  * @throws TOOL_MISSING if the installation fails. The directory is then removed.
  */
-export async function installPython(what: string, folder: string, args: readonly string[], signal?: AbortSignal): Promise<void> {
+export async function installPython(label: string, folder: string, args: readonly string[], signal?: AbortSignal): Promise<void> {
   // Remove the leftovers of a killed run, which pip would not overwrite.
   await rm(folder, { recursive: true, force: true })
   const quiet = ['--quiet', '--disable-pip-version-check', '--root-user-action', 'ignore']
   try {
     // Debian's Python does not include pip.
-    if (!(await hasPip(signal)) && mayInstallDebian()) await installDebian(['python3-pip'], () => {}, signal)
+    if (!(await hasPip(signal)) && canInstallDebian()) await installDebian(['python3-pip'], () => {}, signal)
     await run({ program: 'python3', args: ['-m', 'pip', 'install', ...quiet, '--target', folder, ...args] }, { signal, timeoutMs: 900_000 })
   } catch (error) {
     await rm(folder, { recursive: true, force: true })
     if (signal?.aborted) throw error
-    throw new HoldfastError('TOOL_MISSING', `${what} could not be installed: ${messageOf(error)}`, {
-      object: what,
+    throw new HoldfastError('TOOL_MISSING', `${label} could not be installed: ${messageOf(error)}`, {
+      object: label,
       next: 'install Python with pip (apt-get install --no-install-recommends python3-pip), see that pip reaches its registry, try again',
       cause: error,
     })

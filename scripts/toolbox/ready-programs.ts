@@ -1,7 +1,7 @@
 /** Download locations and checksums of the programs that do not come from Debian. */
 
 /** The origins of one program, in the order in which they are tried. Prebuilt binaries are pinned by SHA-256. */
-export interface Ready {
+export interface PinnedOrigins {
   /** The upstream release archive for x86-64. */
   release?: { url: string; sha256: string }
   /** A conda-forge package for x86-64, as "name==version". */
@@ -13,7 +13,7 @@ export interface Ready {
 }
 
 /** The programs that the quickstart needs. */
-export const PAIR_READY = {
+export const PAIR_PINNED = {
   temporal: {
     release: {
       url: 'https://github.com/temporalio/cli/releases/download/v1.9.1/temporal_cli_1.9.1_linux_amd64.tar.gz',
@@ -29,10 +29,10 @@ export const PAIR_READY = {
     },
     conda: { name: 'seaweedfs==4.18', sha256: '9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288' },
   },
-} satisfies Record<string, Ready>
+} satisfies Record<string, PinnedOrigins>
 
 /** Programs that only some tests need. */
-export const OPTIONAL_READY = {
+export const OPTIONAL_PINNED = {
   // An S3 server that lists in byte order and starts quickly. No registry has a prebuilt binary, so `weed` is the required server instead.
   versitygw: {
     release: {
@@ -61,4 +61,4 @@ export const OPTIONAL_READY = {
       ],
     },
   },
-} satisfies Record<string, Ready>
+} satisfies Record<string, PinnedOrigins>

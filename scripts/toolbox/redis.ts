@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface RedisOptions {
   /** Directory for the configuration, log, RDB and append-only files. Defaults to a temporary directory that `stop()` removes. */
@@ -26,7 +26,7 @@ export interface RedisServer extends Server {
 
 /** Starts the server, and resolves once it has loaded its data and responds. Rewrites the configuration file on every start. */
 export function startRedis(options: RedisOptions = {}): Promise<RedisServer> {
-  return serveRedis({ name: 'Redis', program: findProgram('redis-server'), before: [], settings: [] }, options)
+  return startRedisCompatible({ name: 'Redis', program: findProgram('redis-server'), before: [], settings: [] }, options)
 }
 
 export interface RedisProgram {
@@ -39,25 +39,25 @@ export interface RedisProgram {
 }
 
 /** Like `startRedis`, for any Redis-compatible server program. */
-export async function serveRedis({ name, program, before, settings }: RedisProgram, options: RedisOptions): Promise<RedisServer> {
+export async function startRedisCompatible({ name, program, before, settings }: RedisProgram, options: RedisOptions): Promise<RedisServer> {
   const port = options.port ?? (await freePort())
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-redis-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-redis-')
   const configFile = join(dir, 'redis.conf')
   // The settings go into a file, because they may include a password and all users of the machine can read command-line arguments.
-  await writeFile(configFile, [...settings, ...configuration(options, dir, port)].join('\n'), { mode: 0o600 })
+  await writeFile(configFile, [...settings, ...buildConfigLines(options, dir, port)].join('\n'), { mode: 0o600 })
   await chmod(configFile, 0o600)
   const server = await startServer({
     what: `${name} on 127.0.0.1:${port}`,
     command: { program, args: [...before, configFile, ...(options.args ?? [])], cwd: dir },
     logFile: join(dir, 'redis.log'),
-    answers: (pid) => answers(pid, port, options.password),
+    answers: (pid) => isReady(pid, port, options.password),
     cleanUp: remove,
   })
   const url = `redis://${options.password ? `:${encodeURIComponent(options.password)}@` : ''}127.0.0.1:${port}`
   return { port, dir, url, ...server }
 }
 
-function configuration({ password, appendonly }: RedisOptions, dir: string, port: number): string[] {
+function buildConfigLines({ password, appendonly }: RedisOptions, dir: string, port: number): string[] {
   return [
     'bind 127.0.0.1',
     `port ${port}`,
@@ -69,7 +69,7 @@ function configuration({ password, appendonly }: RedisOptions, dir: string, port
 }
 
 /** Returns true if the server on the port is the process `pid` and has loaded its data. */
-async function answers(pid: number, port: number, password: string | undefined): Promise<boolean> {
+async function isReady(pid: number, port: number, password: string | undefined): Promise<boolean> {
   const env = password ? { REDISCLI_AUTH: password } : undefined
   const command = { program: findProgram('redis-cli'), args: ['-h', '127.0.0.1', '-p', String(port), 'info'], env }
   const { stdout } = await run(command, { accept: [0, 1], timeoutMs: 10_000 })

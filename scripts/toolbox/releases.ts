@@ -9,23 +9,23 @@ import { chmod, glob, mkdir, readdir, readFile, rename, rm, symlink } from 'node
 import { dirname, join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { installConda } from './conda.ts'
-import { openRelease, type Release } from './debian-release.ts'
-import type { Progress } from './ensure.ts'
-import { lookUp } from './find.ts'
-import { whileTelling } from './progress.ts'
-import { cacheBin, cacheDir, CONDA, type FromRelease, type Program } from './programs.ts'
+import { openRelease, type DebianRelease } from './debian-release.ts'
+import type { InstallProgress } from './ensure.ts'
+import { lookUpProgram } from './find.ts'
+import { withProgressMessages } from './progress.ts'
+import { cacheBin, cacheDir, CONDA, type ReleasePackage, type ToolboxProgram } from './programs.ts'
 
 const PATCHELF = 'usr/bin/patchelf'
 const ELF = Buffer.from('\x7fELF')
-type Wanted = Program & { from: FromRelease }
+type ReleaseProgram = ToolboxProgram & { from: ReleasePackage }
 
 /** Returns true if this machine can unpack Debian packages. */
-export function mayUnpackDebian(): boolean {
-  return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUp(name))
+export function canUnpackDebian(): boolean {
+  return process.platform === 'linux' && ['apt-get', 'dpkg-deb'].every((name) => lookUpProgram(name))
 }
 
 /** Returns a package's directory. For root it is in /var/cache, because the user `postgres` cannot access root's home directory. */
-function folderOf({ release, package: name }: FromRelease): string {
+function packageDir({ release, package: name }: ReleasePackage): string {
   const cache = process.getuid?.() === 0 && !process.env.HOLDFAST_CACHE ? '/var/cache/holdfast' : cacheDir()
   return join(cache, 'debian', release, name)
 }
@@ -34,59 +34,68 @@ function folderOf({ release, package: name }: FromRelease): string {
  * Installs the programs that come from another release into the cache. Each Debian package is installed atomically. The caller must hold
  * the toolbox lock.
  */
-export async function installFromReleases(programs: readonly Program[], progress: Progress, signal?: AbortSignal): Promise<void> {
-  const all = programs.filter((program): program is Wanted => 'release' in program.from)
+export async function installFromReleases(
+  programs: readonly ToolboxProgram[],
+  progress: InstallProgress,
+  signal?: AbortSignal,
+): Promise<void> {
+  const all = programs.filter((program): program is ReleaseProgram => 'release' in program.from)
   await mkdir(cacheBin(), { recursive: true })
   for (const name of new Set(all.map(({ from }) => from.release))) {
     const wanted = all.filter(({ from }) => from.release === name)
     const what = `fetching ${wanted.map(({ from }) => from.package).join(', ')} of ${name}`
-    await whileTelling(progress, what, () => (name === CONDA ? installFromConda : installFromRelease)(name, wanted, signal))
+    await withProgressMessages(progress, what, () => (name === CONDA ? installFromConda : installFromRelease)(name, wanted, signal))
   }
 }
 
-async function installFromConda(_: string, programs: readonly Wanted[], signal: AbortSignal | undefined): Promise<void> {
+async function installFromConda(_: string, programs: readonly ReleaseProgram[], signal: AbortSignal | undefined): Promise<void> {
   for (const { name, from } of programs) {
-    await installConda(from.package, folderOf(from), signal)
-    await link(name, from)
+    await installConda(from.package, packageDir(from), signal)
+    await linkIntoCacheBin(name, from)
   }
 }
 
-async function link(program: string, from: FromRelease): Promise<void> {
+async function linkIntoCacheBin(program: string, from: ReleasePackage): Promise<void> {
   await rm(join(cacheBin(), program), { force: true })
-  await symlink(join(folderOf(from), from.path), join(cacheBin(), program))
+  await symlink(join(packageDir(from), from.path), join(cacheBin(), program))
 }
 
-async function installFromRelease(name: string, programs: readonly Wanted[], signal: AbortSignal | undefined): Promise<void> {
+async function installFromRelease(name: string, programs: readonly ReleaseProgram[], signal: AbortSignal | undefined): Promise<void> {
   const state = join(cacheDir(), 'apt')
   // Remove the leftovers of a killed run.
   await rm(state, { recursive: true, force: true })
   const release = await openRelease(name, state, signal)
   try {
     for (const { name: program, from } of programs) {
-      const folder = folderOf(from)
+      const folder = packageDir(from)
       // The directory is created by a rename, so it is complete if it exists.
-      if (!existsSync(folder)) await unpackWhole(release, from, folder, signal)
-      await link(program, from)
+      if (!existsSync(folder)) await unpackAtomically(release, from, folder, signal)
+      await linkIntoCacheBin(program, from)
     }
   } finally {
     await release.close()
   }
 }
 
-async function unpackWhole(release: Release, from: FromRelease, folder: string, signal: AbortSignal | undefined): Promise<void> {
-  const aside = `${folder}.new`
-  await rm(aside, { recursive: true, force: true })
+async function unpackAtomically(
+  release: DebianRelease,
+  from: ReleasePackage,
+  folder: string,
+  signal: AbortSignal | undefined,
+): Promise<void> {
+  const staging = `${folder}.new`
+  await rm(staging, { recursive: true, force: true })
   try {
-    await mkdir(aside, { recursive: true })
-    await release.unpack(await release.needs(from.package, 'patchelf'), aside)
-    await chmod(aside, 0o755)
+    await mkdir(staging, { recursive: true })
+    await release.unpack(await release.needs(from.package, 'patchelf'), staging)
+    await chmod(staging, 0o755)
     // LLVM is omitted because it takes 150 MB. PostgreSQL skips JIT compilation only if the JIT module is missing too.
-    for (const module of await find(aside, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(aside, module))
-    await bindToLibraries(aside, folder, dirname(from.path), signal)
-    await rm(join(aside, PATCHELF))
-    await rename(aside, folder)
+    for (const module of await globPaths(staging, 'usr/lib/postgresql/*/lib/llvmjit.so')) await rm(join(staging, module))
+    await bindToLibraries(staging, folder, dirname(from.path), signal)
+    await rm(join(staging, PATCHELF))
+    await rename(staging, folder)
   } finally {
-    await rm(aside, { recursive: true, force: true })
+    await rm(staging, { recursive: true, force: true })
   }
 }
 
@@ -95,23 +104,23 @@ async function unpackWhole(release: Release, from: FromRelease, folder: string, 
  * renamed to `target`.
  */
 async function bindToLibraries(root: string, target: string, programs: string, signal: AbortSignal | undefined): Promise<void> {
-  const [loader = ''] = await find(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')
-  const libraries = await find(root, '{usr/lib,lib}/*-linux-gnu')
-  const pathIn = (place: string) => libraries.map((folder) => join(place, folder)).join(':')
+  const [loader = ''] = await globPaths(root, '{usr/lib,lib}/*-linux-gnu/ld-linux*.so.*')
+  const libraries = await globPaths(root, '{usr/lib,lib}/*-linux-gnu')
+  const pathIn = (base: string) => libraries.map((folder) => join(base, folder)).join(':')
   const patchelf = [join(root, loader), '--library-path', pathIn(root), join(root, PATCHELF)]
-  const how = ['--set-interpreter', join(target, loader), '--force-rpath', '--set-rpath', pathIn(target)]
-  const [program = '', ...args] = [...patchelf, ...how, ...(await binariesIn(join(root, programs)))]
+  const patchArgs = ['--set-interpreter', join(target, loader), '--force-rpath', '--set-rpath', pathIn(target)]
+  const [program = '', ...args] = [...patchelf, ...patchArgs, ...(await listBinaries(join(root, programs)))]
   await run({ program, args }, { signal })
 }
 
-async function find(root: string, pattern: string): Promise<string[]> {
+async function globPaths(root: string, pattern: string): Promise<string[]> {
   const found: string[] = []
   for await (const path of glob(pattern, { cwd: root })) found.push(path)
   return found
 }
 
 /** Returns the ELF files in a directory, except for patchelf, which cannot patch itself. */
-async function binariesIn(folder: string): Promise<string[]> {
+async function listBinaries(folder: string): Promise<string[]> {
   const entries = await readdir(folder, { withFileTypes: true })
   const files = entries.filter((entry) => entry.isFile() && entry.name !== 'patchelf').map(({ name }) => join(folder, name))
   const isBinary = await Promise.all(files.map(async (file) => (await readFile(file)).subarray(0, 4).equals(ELF)))

@@ -7,13 +7,13 @@ import { Agent as HttpsAgent, request as httpsRequest } from 'node:https'
 import { join } from 'node:path'
 import { CreateBucketCommand, DeleteBucketCommand, DeleteObjectCommand, ListObjectsV2Command, S3Client } from '@aws-sdk/client-s3'
 import type { Command } from '../../src/process/command.ts'
-import { type Certificate, makeCertificate } from './certificate.ts'
-import { findProgram, lookUp } from './find.ts'
+import { type Certificate, createCertificate } from './certificate.ts'
+import { findProgram, lookUpProgram } from './find.ts'
 import { freePort } from './ports.ts'
 import { type GatewayOptions, seaweedCommand } from './seaweedfs.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
-const HEALTH = '/healthz'
+const HEALTH_PATH = '/healthz'
 
 export interface S3Options {
   /** `weed` is SeaweedFS. Defaults to versitygw if it is installed. */
@@ -49,12 +49,12 @@ export interface S3Server extends Server {
  * @throws STORE_UNREACHABLE if the server exits during start-up.
  */
 export async function startS3(options: S3Options = {}): Promise<S3Server> {
-  const name = options.program ?? (lookUp('versitygw') ? 'versitygw' : 'weed')
+  const name = options.program ?? (lookUpProgram('versitygw') ? 'versitygw' : 'weed')
   const program = findProgram(name)
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-s3-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-s3-')
   const tls = options.tls ?? true
-  await layOut(dir)
-  const certificate = tls ? await certificateIn(join(dir, 'tls')) : undefined
+  await createDirectories(dir)
+  const certificate = tls ? await ensureCertificate(join(dir, 'tls')) : undefined
   const port = options.port ?? (await freePort())
   const keys = options.credentials ?? {
     accessKeyId: `test-${randomBytes(4).toString('hex')}`,
@@ -66,13 +66,13 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
     what: `the S3 server on ${endpoint}`,
     command: name === 'weed' ? await seaweedCommand(program, gateway) : versityCommand(program, gateway),
     logFile: join(dir, 's3.log'),
-    answers: () => answers(`${endpoint}${HEALTH}`, certificate?.caFile),
+    answers: () => isHealthy(`${endpoint}${HEALTH_PATH}`, certificate?.caFile),
     code: 'STORE_UNREACHABLE',
     cleanUp: remove,
   })
   const caFile = certificate?.caFile
   const access = { endpoint, caFile, ...keys }
-  const createBucket: S3Server['createBucket'] = (bucket, lock) => makeBucket(access, bucket, lock?.objectLock ?? false)
+  const createBucket: S3Server['createBucket'] = (bucket, lock) => ensureBucket(access, bucket, lock?.objectLock ?? false)
   const deleteBucket = (bucket: string) =>
     withS3(access, async (client) => {
       const { Contents = [] } = await client.send(new ListObjectsV2Command({ Bucket: bucket }))
@@ -82,23 +82,23 @@ export async function startS3(options: S3Options = {}): Promise<S3Server> {
   return { dir, port, ...access, createBucket, deleteBucket, ...server }
 }
 
-async function layOut(dir: string): Promise<void> {
+async function createDirectories(dir: string): Promise<void> {
   // Programs that run as another user, such as pgBackRest, must be able to read the CA certificate.
   await chmod(dir, 0o755)
   for (const name of ['data', 'versions', 'tls']) await mkdir(join(dir, name), { recursive: true, mode: 0o755 })
 }
 
 /** Creates the certificate on the first start and reuses it afterwards, so that clients still trust a restarted server. */
-async function certificateIn(dir: string): Promise<Certificate> {
+async function ensureCertificate(dir: string): Promise<Certificate> {
   const made = { caFile: join(dir, 'ca.pem'), certFile: join(dir, 'server.pem'), keyFile: join(dir, 'server.key') }
-  return Object.values(made).every((file) => existsSync(file)) ? made : makeCertificate(dir)
+  return Object.values(made).every((file) => existsSync(file)) ? made : createCertificate(dir)
 }
 
 function versityCommand(program: string, { dir, port, certificate, accessKeyId, secretAccessKey }: GatewayOptions): Command {
   return {
     program,
     args: [
-      ...['--port', `127.0.0.1:${port}`, '--quiet', '--health', HEALTH, '--keep-alive'],
+      ...['--port', `127.0.0.1:${port}`, '--quiet', '--health', HEALTH_PATH, '--keep-alive'],
       ...(certificate ? ['--cert', certificate.certFile, '--key', certificate.keyFile] : []),
       ...['posix', '--versioning-dir', join(dir, 'versions'), join(dir, 'data')],
     ],
@@ -106,7 +106,7 @@ function versityCommand(program: string, { dir, port, certificate, accessKeyId, 
   }
 }
 
-function answers(url: string, caFile: string | undefined): Promise<boolean> {
+function isHealthy(url: string, caFile: string | undefined): Promise<boolean> {
   return new Promise((resolve) => {
     const request = caFile
       ? httpsRequest(url, { agent: new HttpsAgent({ ca: readFileSync(caFile), keepAlive: false }), timeout: 5_000 })
@@ -122,9 +122,9 @@ function answers(url: string, caFile: string | undefined): Promise<boolean> {
   })
 }
 
-type Access = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAccessKey'>
+type S3Access = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAccessKey'>
 
-const makeBucket = (access: Access, name: string, objectLock: boolean): Promise<void> =>
+const ensureBucket = (access: S3Access, name: string, objectLock: boolean): Promise<void> =>
   withS3(access, async (client) => {
     try {
       await client.send(new CreateBucketCommand({ Bucket: name, ...(objectLock ? { ObjectLockEnabledForBucket: true } : {}) }))
@@ -133,7 +133,7 @@ const makeBucket = (access: Access, name: string, objectLock: boolean): Promise<
     }
   })
 
-async function withS3(access: Access, use: (client: S3Client) => Promise<void>): Promise<void> {
+async function withS3(access: S3Access, use: (client: S3Client) => Promise<void>): Promise<void> {
   const client = new S3Client({
     endpoint: access.endpoint,
     region: 'us-east-1',

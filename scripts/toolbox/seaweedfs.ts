@@ -20,7 +20,7 @@ export interface GatewayOptions {
  * Without these flags, newer versions listen on a fixed port and create a bucket for every misspelled name. Older versions reject the
  * flags.
  */
-const NEWER = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
+const NEWER_VERSION_FLAGS = ['-s3.port.lance=0', '-s3.autoCreateBucket=false']
 
 /** Writes the credentials file and returns the server command. Internal ports are allocated on every start, since no client uses them. */
 export async function seaweedCommand(program: string, options: GatewayOptions): Promise<Command> {
@@ -46,13 +46,13 @@ export async function seaweedCommand(program: string, options: GatewayOptions): 
       ...['-logtostderr=true', 'server', '-ip=127.0.0.1', '-ip.bind=127.0.0.1', `-dir=${join(dir, 'data')}`, ...ports],
       ...['-master.telemetry=false', '-master.volumeSizeLimitMB=1024', '-volume.max=0', '-volume.preStopSeconds=0'],
       ...['-s3', `-s3.port=${port}`, `-s3.config=${identities}`, '-s3.port.iceberg=0'],
-      ...(await knownTo(program, NEWER)),
+      ...(await filterSupportedFlags(program, NEWER_VERSION_FLAGS)),
       ...(certificate ? [`-s3.cert.file=${certificate.certFile}`, `-s3.key.file=${certificate.keyFile}`] : []),
     ],
   }
 }
 
-async function knownTo(program: string, settings: readonly string[]): Promise<string[]> {
+async function filterSupportedFlags(program: string, settings: readonly string[]): Promise<string[]> {
   const { stdout, stderr } = await run({ program, args: ['help', 'server'] })
   return settings.filter((setting) => `${stdout}${stderr}`.includes(`${setting.split('=')[0]}\n`))
 }

@@ -27,7 +27,7 @@ export interface Server {
 }
 
 /** Creates a server's directory: `named` if it is set, otherwise a temporary directory. `remove` deletes only a temporary directory. */
-export async function serverFolder(named: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
+export async function createServerDir(named: string | undefined, prefix: string): Promise<{ dir: string; remove(): Promise<void> }> {
   const dir = named ? resolve(named) : await mkdtemp(join(tmpdir(), prefix))
   await mkdir(dir, { recursive: true })
   return { dir, remove: async () => (named ? undefined : rm(dir, { recursive: true, force: true })) }
@@ -53,7 +53,7 @@ export async function startServer({ what, command, logFile, answers, code = 'PRO
   })
   try {
     await until(async () => ended || (await answers(daemon.pid)), { timeoutMs: 90_000, what })
-    if (ended) throw new HoldfastError(code, `${what} ended at once: ${await tail(logFile)}`, { object: what })
+    if (ended) throw new HoldfastError(code, `${what} ended at once: ${await readLogTail(logFile)}`, { object: what })
   } catch (error) {
     await stop()
     throw error
@@ -61,7 +61,7 @@ export async function startServer({ what, command, logFile, answers, code = 'PRO
   return { pid: daemon.pid, stop }
 }
 
-async function tail(file: string): Promise<string> {
+async function readLogTail(file: string): Promise<string> {
   const text = await readFile(file, 'utf8').catch((error: unknown) => messageOf(error))
   return text.trim().split('\n').slice(-5).join(' | ')
 }

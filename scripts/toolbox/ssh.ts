@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface SshOptions {
   /** Directory for the keys, configuration and log. Defaults to a temporary directory that `stop()` removes. */
@@ -31,40 +31,40 @@ const HOST = '127.0.0.1'
 /** Starts the server, and resolves once it responds. Reuses existing keys in the directory. */
 export async function startSsh(options: SshOptions = {}): Promise<SshServer> {
   const program = findProgram('sshd')
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-sshd-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-sshd-')
   const port = options.port ?? (await freePort())
   const { username: user } = userInfo()
   // An sshd that runs as root needs this privilege separation directory, which is missing on systems without init.
   if (process.getuid?.() === 0) await mkdir('/run/sshd', { recursive: true, mode: 0o755 })
   const [hostKey, identityFile] = [join(dir, 'host_key'), join(dir, 'identity')]
-  for (const file of [hostKey, identityFile]) await makeKey(file)
+  for (const file of [hostKey, identityFile]) await ensureKey(file)
   const knownHostsFile = join(dir, 'known_hosts')
   await writeFile(knownHostsFile, `[${HOST}]:${port} ${await readFile(`${hostKey}.pub`, 'utf8')}`)
   const configFile = join(dir, 'sshd_config')
-  await writeFile(configFile, [...(options.settings ?? []), ...configuration({ dir, port, user, hostKey, identityFile }), ''].join('\n'))
+  await writeFile(configFile, [...(options.settings ?? []), ...buildConfigLines({ dir, port, user, hostKey, identityFile }), ''].join('\n'))
   const server = await startServer({
     what: `sshd on ${HOST}:${port}`,
     // Run in the foreground and log to stderr.
     command: { program, args: ['-D', '-e', '-f', configFile], cwd: dir },
     logFile: join(dir, 'sshd.log'),
-    answers: () => greets(port),
+    answers: () => hasSshBanner(port),
     cleanUp: remove,
   })
   const stop = async () => {
-    const sessions = await sessionsOf(server.pid)
+    const sessions = await listSessionPids(server.pid)
     await server.stop()
-    for (const pid of sessions) endIfThere(pid)
+    for (const pid of sessions) terminateIfRunning(pid)
   }
   return { host: HOST, port, user, identityFile, knownHostsFile, pid: server.pid, stop }
 }
 
 /** Returns the PIDs of the server's sessions. Each has its own process group and would outlive the server. */
-async function sessionsOf(pid: number): Promise<number[]> {
+async function listSessionPids(pid: number): Promise<number[]> {
   const children = await readFile(`/proc/${pid}/task/${pid}/children`, 'utf8').catch(() => '')
   return children.split(' ').filter(Boolean).map(Number)
 }
 
-function endIfThere(pid: number): void {
+function terminateIfRunning(pid: number): void {
   try {
     process.kill(pid, 'SIGTERM')
   } catch (error) {
@@ -72,12 +72,12 @@ function endIfThere(pid: number): void {
   }
 }
 
-async function makeKey(file: string): Promise<void> {
+async function ensureKey(file: string): Promise<void> {
   if (await readFile(file).catch(() => undefined)) return
   await run({ program: 'ssh-keygen', args: ['-q', '-t', 'ed25519', '-N', '', '-C', 'holdfast test', '-f', file] })
 }
 
-interface Settled {
+interface SshdSettings {
   dir: string
   port: number
   user: string
@@ -85,7 +85,7 @@ interface Settled {
   identityFile: string
 }
 
-function configuration({ dir, port, user, hostKey, identityFile }: Settled): string[] {
+function buildConfigLines({ dir, port, user, hostKey, identityFile }: SshdSettings): string[] {
   return [
     `Port ${port}`,
     // Keeps sessions from running the user's shell profile, which can cost more than the command.
@@ -106,7 +106,7 @@ function configuration({ dir, port, user, hostKey, identityFile }: Settled): str
   ]
 }
 
-function greets(port: number): Promise<boolean> {
+function hasSshBanner(port: number): Promise<boolean> {
   return new Promise((resolve) => {
     const socket = connect(port, HOST)
     socket.setTimeout(1_000, () => socket.destroy())

@@ -4,15 +4,15 @@
  * `node supervisor.ts run <dir>` runs it in the foreground, and `node supervisor.ts <start|stop|mask|unmask|status> <dir>` sends it a
  * command. This file has few imports, because fencing waits for its start-up.
  */
-import { ask, VERBS, type Verb } from './supervisor-client.ts'
+import { sendSupervisorCommand, SUPERVISOR_VERBS, type SupervisorVerb } from './supervisor-client.ts'
 
 async function main([verb, dir]: string[]): Promise<number> {
-  if (!dir || !(verb === 'run' || VERBS.includes(verb as Verb))) {
-    process.stderr.write(`usage: supervisor.ts <run|${VERBS.join('|')}> <dir>\n`)
+  if (!dir || !(verb === 'run' || SUPERVISOR_VERBS.includes(verb as SupervisorVerb))) {
+    process.stderr.write(`usage: supervisor.ts <run|${SUPERVISOR_VERBS.join('|')}> <dir>\n`)
     return 2
   }
   if (verb === 'run') return (await import('./keep-up.ts')).keepUp(dir)
-  const answer = await ask(dir, verb as Verb).catch((error: Error) => ({ exitCode: 3, message: error.message }))
+  const answer = await sendSupervisorCommand(dir, verb as SupervisorVerb).catch((error: Error) => ({ exitCode: 3, message: error.message }))
   const stream = answer.exitCode === 0 ? process.stdout : process.stderr
   stream.write(`${answer.message}\n`)
   return answer.exitCode

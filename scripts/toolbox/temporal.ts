@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { Connection } from '@temporalio/client'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 /** Search attribute types. With SQLite, the server allows at most 10 Keyword, 3 Int and 3 KeywordList attributes. */
 export type SearchAttributeType = 'Text' | 'Keyword' | 'Int' | 'Double' | 'Bool' | 'Datetime' | 'KeywordList'
@@ -47,21 +47,21 @@ export async function startTemporal(options: TemporalOptions = {}): Promise<Temp
   const ip = options.ip ?? '127.0.0.1'
   const port = options.port ?? (await freePort(ip))
   const uiPort = options.ui ? (options.uiPort ?? (await freePort(ip))) : undefined
-  const { dir, remove } = await serverFolder(undefined, 'holdfast-temporal-')
+  const { dir, remove } = await createServerDir(undefined, 'holdfast-temporal-')
   const address = `${ip}:${port}`
   const server = await startServer({
     what: `the Temporal server on ${address}`,
     // Collect garbage less often, because the server accounts for a quarter of the CPU time of the tests.
-    command: { program, args: await argumentsOf(options, ip, port, uiPort), env: { GOGC: '300' } },
+    command: { program, args: await buildServerArgs(options, ip, port, uiPort), env: { GOGC: '300' } },
     logFile: join(dir, 'temporal.log'),
-    answers: () => serves(address, Object.keys(options.searchAttributes ?? {})),
+    answers: () => isReady(address, Object.keys(options.searchAttributes ?? {})),
     code: 'TEMPORAL_UNREACHABLE',
     cleanUp: remove,
   })
   return { address, namespace: 'default', ...(uiPort ? { uiUrl: `http://${ip}:${uiPort}` } : {}), ...server }
 }
 
-async function argumentsOf(options: TemporalOptions, ip: string, port: number, uiPort: number | undefined): Promise<string[]> {
+async function buildServerArgs(options: TemporalOptions, ip: string, port: number, uiPort: number | undefined): Promise<string[]> {
   const dynamic = { ...DYNAMIC_CONFIG, ...options.dynamicConfig }
   return [
     ...['server', 'start-dev', '--ip', ip, '--port', String(port), '--log-level', 'error'],
@@ -75,7 +75,7 @@ async function argumentsOf(options: TemporalOptions, ip: string, port: number, u
 }
 
 /** Returns true if the `default` namespace exists and has the search attributes. */
-async function serves(address: string, attributes: readonly string[]): Promise<boolean> {
+async function isReady(address: string, attributes: readonly string[]): Promise<boolean> {
   let connection: Connection | undefined
   try {
     connection = await Connection.connect({ address, connectTimeout: 2_000 })

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { until } from '../../src/process/wait.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
-import { type Server, serverFolder, startServer } from './server.ts'
+import { type Server, createServerDir, startServer } from './server.ts'
 
 export interface VaultOptions {
   /** `bao` is OpenBao. `vault` by default. */
@@ -18,14 +18,14 @@ export interface VaultOptions {
   port?: number
 }
 
-interface Keys {
+interface VaultKeys {
   /** Two of the three key shares, which is enough to unseal. */
   unsealKeys: string[]
   /** The root token. */
   token: string
 }
 
-export interface VaultServer extends Server, Keys {
+export interface VaultServer extends Server, VaultKeys {
   url: string
   port: number
   dir: string
@@ -42,10 +42,10 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
   const port = options.port ?? (await freePort())
   const clusterPort = await freePort()
   const url = `http://127.0.0.1:${port}`
-  const { dir, remove } = await serverFolder(options.dir, 'holdfast-vault-')
+  const { dir, remove } = await createServerDir(options.dir, 'holdfast-vault-')
   await mkdir(join(dir, 'raft'), { recursive: true })
   const configFile = join(dir, 'vault.json')
-  await writeFile(configFile, JSON.stringify(configuration(dir, url, port, clusterPort)))
+  await writeFile(configFile, JSON.stringify(buildConfig(dir, url, port, clusterPort)))
   const logFile = join(dir, 'vault.log')
   await rm(logFile, { force: true })
   const server = await startServer({
@@ -53,19 +53,19 @@ export async function startVault(options: VaultOptions = {}): Promise<VaultServe
     command: { program, args: ['server', `-config=${configFile}`], cwd: dir },
     logFile,
     // The log distinguishes this server from another process on the same port.
-    answers: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await health(url)) !== undefined,
+    answers: async () => (await readFile(logFile, 'utf8')).includes('server started!') && (await fetchHealthStatus(url)) !== undefined,
     cleanUp: remove,
   })
   try {
-    const keys = await open(url, join(dir, 'keys.json'))
-    return { url, port, dir, ...keys, ask: (method, path, body) => ask(url, keys.token, method, path, body), ...server }
+    const keys = await initAndUnseal(url, join(dir, 'keys.json'))
+    return { url, port, dir, ...keys, ask: (method, path, body) => callApi(url, keys.token, method, path, body), ...server }
   } catch (error) {
     await server.stop()
     throw error
   }
 }
 
-function configuration(dir: string, url: string, port: number, clusterPort: number): object {
+function buildConfig(dir: string, url: string, port: number, clusterPort: number): object {
   return {
     storage: { raft: { path: join(dir, 'raft'), node_id: 'one' } },
     listener: { tcp: { address: `127.0.0.1:${port}`, cluster_address: `127.0.0.1:${clusterPort}`, tls_disable: true } },
@@ -77,25 +77,26 @@ function configuration(dir: string, url: string, port: number, clusterPort: numb
 }
 
 /** Returns the HTTP status of the health endpoint (200 means active), or undefined if the server is unreachable. */
-function health(url: string): Promise<number | undefined> {
+function fetchHealthStatus(url: string): Promise<number | undefined> {
   return fetch(`${url}/v1/sys/health`, { signal: AbortSignal.timeout(5_000), headers: { connection: 'close' } }).then(
     ({ status }) => status,
     () => undefined,
   )
 }
 
-async function open(url: string, keysFile: string): Promise<Keys> {
+async function initAndUnseal(url: string, keysFile: string): Promise<VaultKeys> {
   if (!existsSync(keysFile)) {
-    const { keys_base64: all, root_token: token } = (await ask(url, '', 'PUT', 'sys/init', { secret_shares: 3, secret_threshold: 2 })) ?? {}
+    const { keys_base64: all, root_token: token } =
+      (await callApi(url, '', 'PUT', 'sys/init', { secret_shares: 3, secret_threshold: 2 })) ?? {}
     await writeFile(keysFile, JSON.stringify({ unsealKeys: (all as string[]).slice(0, 2), token }), { mode: 0o600 })
   }
-  const keys = JSON.parse(await readFile(keysFile, 'utf8')) as Keys
-  for (const key of keys.unsealKeys) await ask(url, '', 'PUT', 'sys/unseal', { key })
-  await until(async () => (await health(url)) === 200, { timeoutMs: 60_000, what: `Vault on ${url} to be active` })
+  const keys = JSON.parse(await readFile(keysFile, 'utf8')) as VaultKeys
+  for (const key of keys.unsealKeys) await callApi(url, '', 'PUT', 'sys/unseal', { key })
+  await until(async () => (await fetchHealthStatus(url)) === 200, { timeoutMs: 60_000, what: `Vault on ${url} to be active` })
   return keys
 }
 
-async function ask(url: string, token: string, method: string, path: string, body?: object): ReturnType<VaultServer['ask']> {
+async function callApi(url: string, token: string, method: string, path: string, body?: object): ReturnType<VaultServer['ask']> {
   const headers = { 'x-vault-token': token, connection: 'close' }
   const answer = await fetch(`${url}/v1/${path}`, { method, headers, ...(body && { body: JSON.stringify(body) }) })
   const text = await answer.text()

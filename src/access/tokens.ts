@@ -7,7 +7,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { writeDurably } from '../storage/durable.ts'
 
 /** Matches a token. The fixed prefix makes leaked tokens detectable in URLs, logs and source code. */
-export const TOKEN = /hft_[\w-]{43}/
+export const TOKEN_PATTERN = /hft_[\w-]{43}/
 
 const recordSchema = z.strictObject({
   name: z.string(),
@@ -21,7 +21,7 @@ const fileSchema = z.strictObject({ tokens: z.array(recordSchema) })
 export type TokenRecord = z.infer<typeof recordSchema>
 
 /** The authenticated user or agent. The name is recorded in the workflow history and in the audit log. */
-export interface Person {
+export interface Principal {
   name: string
   role: Role
   /** The authentication method. `place` means that the caller is only known to be on this machine. */
@@ -48,7 +48,7 @@ export async function readTokens(file: string): Promise<TokenRecord[]> {
   }
 }
 
-export interface NewToken extends Pick<Person, 'name' | 'role' | 'agent'> {
+export interface NewToken extends Pick<Principal, 'name' | 'role' | 'agent'> {
   expiresAt?: string
 }
 
@@ -68,7 +68,7 @@ export async function createToken(file: string, { name, role, expiresAt, agent }
   const record = {
     name,
     role,
-    sha256: digestOf(token),
+    sha256: hashToken(token),
     createdAt: new Date().toISOString(),
     ...(expiresAt !== undefined && { expiresAt }),
     ...(agent && { agent }),
@@ -84,22 +84,22 @@ export async function createToken(file: string, { name, role, expiresAt, agent }
  */
 export async function revokeToken(file: string, name: string): Promise<void> {
   const tokens = await readTokens(file)
-  const left = tokens.filter((one) => one.name !== name)
-  if (left.length === tokens.length)
+  const remaining = tokens.filter((one) => one.name !== name)
+  if (remaining.length === tokens.length)
     throw new HoldfastError('NOT_FOUND', `${name} has no token`, { object: name, next: 'holdfast token list' })
-  await writeTokens(file, left)
+  await writeTokens(file, remaining)
 }
 
 const writeTokens = (file: string, tokens: TokenRecord[]) => writeDurably(file, `${JSON.stringify({ tokens }, null, 2)}\n`)
 
 /** Returns the owner of a token, or undefined if the token is unknown, revoked or expired. `now` is in epoch milliseconds. */
-export function holderOf(tokens: readonly TokenRecord[], token: string, now = Date.now()): Person | undefined {
+export function authenticateToken(tokens: readonly TokenRecord[], token: string, now = Date.now()): Principal | undefined {
   // The comparison uses hashes, so its timing reveals nothing about a token.
-  const sha256 = digestOf(token)
+  const sha256 = hashToken(token)
   const found = tokens.find((one) => one.sha256 === sha256)
   if (!found || (found.expiresAt !== undefined && Date.parse(found.expiresAt) <= now)) return undefined
   return { name: found.name, role: found.role, by: 'token', ...(found.agent && { agent: true }) }
 }
 
 /** A token has 256 random bits, so a slow password hash would add no security. */
-const digestOf = (token: string): string => createHash('sha256').update(token).digest('hex')
+const hashToken = (token: string): string => createHash('sha256').update(token).digest('hex')

@@ -1,23 +1,23 @@
 /** An application that is stopped and started by commands of its own. */
 import type { CommandApplicationConfig } from '../config/schema/applications.ts'
-import { seconds } from '../core/duration.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
 import { run } from '../process/run.ts'
 import type { Application } from './application.ts'
 
-const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
+const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /** Controls an application through user-defined commands. */
 export function commandApplication({ stop, start, running, timeout }: CommandApplicationConfig): Application {
-  const timeoutMs = seconds(timeout) * 1000
-  const act = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const runCommand = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>
     run({ program, args }, { signal, timeoutMs, accept })
   return {
-    inspect: async (signal) => ({ running: running === undefined || (await act(running, signal, ANY_CODE)).exitCode === 0 }),
+    inspect: async (signal) => ({ running: running === undefined || (await runCommand(running, signal, ALL_EXIT_CODES)).exitCode === 0 }),
     async stop(signal) {
-      await act(stop, signal)
+      await runCommand(stop, signal)
     },
     async start(state, signal) {
-      if (state.running) await act(start, signal)
+      if (state.running) await runCommand(start, signal)
     },
   }
 }

@@ -1,9 +1,9 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from '../config/schema/applications.ts'
-import { seconds } from '../core/duration.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 
-export interface Rebuilding {
+export interface ProjectionRebuild {
   name: string
   config: ProjectionConfig
   /** Values that override the configured request body. */
@@ -15,9 +15,9 @@ export interface Rebuilding {
   onProgress(progress: { phase: string }): void
 }
 
-const LOOK_MS = 1_000
+const POLL_INTERVAL_MS = 1_000
 /** Timeout of one HTTP request. */
-const ANSWER_MS = 60_000
+const REQUEST_TIMEOUT_MS = 60_000
 
 /**
  * Rebuilds a projection through its application's admin API and, if `config.status` is set, polls until it has finished.
@@ -27,38 +27,42 @@ const ANSWER_MS = 60_000
  * @throws SOURCE_UNREACHABLE if the API does not answer.
  * @throws PROCESS_TIMEOUT if the rebuild takes longer than `config.timeout`.
  */
-export async function rebuildProjection(given: Rebuilding): Promise<Record<string, unknown>> {
-  const { name, config, parameters, again } = given
-  const before = again && config.status ? await look(given) : undefined
-  const underWay = before !== undefined && config.status?.running.includes(before.state)
-  const answer = underWay ? {} : await ask(given, config.rebuild, { ...config.body, ...parameters })
+export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Record<string, unknown>> {
+  const { name, config, parameters, again } = rebuild
+  const before = again && config.status ? await fetchStatus(rebuild) : undefined
+  const isRunning = before !== undefined && config.status?.running.includes(before.state)
+  const answer = isRunning ? {} : await callApi(rebuild, config.rebuild, { ...config.body, ...parameters })
   if (!config.status) return answer
-  const deadline = Date.now() + seconds(config.timeout) * 1000
+  const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
   for (;;) {
-    const { state, said, progress } = await look(given)
-    if (config.status.done.includes(state)) return said
+    const { state, said: response, progress } = await fetchStatus(rebuild)
+    if (config.status.done.includes(state)) return response
     if (config.status.failed.includes(state))
-      throw new HoldfastError('CHECK_FAILED', `the rebuild of ${name} failed: ${JSON.stringify(said)}`, { object: name, retryable: false })
+      throw new HoldfastError('CHECK_FAILED', `the rebuild of ${name} failed: ${JSON.stringify(response)}`, {
+        object: name,
+        retryable: false,
+      })
     if (Date.now() > deadline)
       throw new HoldfastError('PROCESS_TIMEOUT', `the rebuild of ${name} did not finish within ${config.timeout}: its state is ${state}`, {
         object: name,
       })
-    given.onProgress({ phase: [state, progress].filter(Boolean).join(' ') })
-    await delay(LOOK_MS, undefined, { signal: given.signal })
+    rebuild.onProgress({ phase: [state, progress].filter(Boolean).join(' ') })
+    await delay(POLL_INTERVAL_MS, undefined, { signal: rebuild.signal })
   }
 }
 
-async function look(given: Rebuilding): Promise<{ state: string; said: Record<string, unknown>; progress: string }> {
-  const { status } = given.config
-  const said = await ask(given, status?.url ?? '')
-  const at = (path: string) => path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], said)
+async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string; said: Record<string, unknown>; progress: string }> {
+  const { status } = rebuild.config
+  const response = await callApi(rebuild, status?.url ?? '')
+  const at = (path: string) =>
+    path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], response)
   const state = at(status?.field ?? '')
-  if (typeof state === 'string') return { state, said, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
+  if (typeof state === 'string') return { state, said: response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
   throw new HoldfastError(
     'CHECK_FAILED',
-    `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(said).slice(0, 200)}`,
+    `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
     {
-      object: given.name,
+      object: rebuild.name,
       next: 'correct projections.*.status.field in holdfast.yaml',
       retryable: false,
     },
@@ -66,12 +70,12 @@ async function look(given: Rebuilding): Promise<{ state: string; said: Record<st
 }
 
 /** Sends a POST request if there is a body, and a GET request otherwise. Errors never include the token. */
-async function ask({ name, token, signal }: Rebuilding, url: string, body?: object): Promise<Record<string, unknown>> {
+async function callApi({ name, token, signal }: ProjectionRebuild, url: string, body?: object): Promise<Record<string, unknown>> {
   const headers = {
     ...(token !== undefined && { authorization: `Bearer ${token}` }),
     ...(body && { 'content-type': 'application/json' }),
   }
-  const within = AbortSignal.any([signal, AbortSignal.timeout(ANSWER_MS)])
+  const within = AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)])
   const request = { headers, signal: within, ...(body && { method: 'POST', body: JSON.stringify(body) }) }
   const reply = await fetch(url, request).catch((error: unknown) => {
     signal.throwIfAborted()
@@ -83,15 +87,15 @@ async function ask({ name, token, signal }: Rebuilding, url: string, body?: obje
       object: name,
       retryable: reply.status >= 500,
     })
-  return parse(text)
+  return parseResponse(text)
 }
 
 const causeOf = (error: unknown) => messageOf(error instanceof Error && error.cause ? error.cause : error)
 
-function parse(text: string): Record<string, unknown> {
+function parseResponse(text: string): Record<string, unknown> {
   try {
-    const said: unknown = JSON.parse(text)
-    return typeof said === 'object' && said !== null ? (said as Record<string, unknown>) : { answer: said }
+    const parsed: unknown = JSON.parse(text)
+    return typeof parsed === 'object' && parsed !== null ? (parsed as Record<string, unknown>) : { answer: parsed }
   } catch {
     return { answer: text.slice(0, 200) }
   }

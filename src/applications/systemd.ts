@@ -1,6 +1,6 @@
 /** A unit of systemd. */
 import type { SystemdConfig } from '../config/schema/applications.ts'
-import { seconds } from '../core/duration.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { run } from '../process/run.ts'
 import type { Application } from './application.ts'
@@ -9,7 +9,7 @@ import type { Application } from './application.ts'
 const INACTIVE = 3
 
 export function systemdApplication({ unit, timeout }: SystemdConfig): Application {
-  const timeoutMs = seconds(timeout) * 1000
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
   const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
     run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
   const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()

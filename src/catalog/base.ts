@@ -1,12 +1,12 @@
 /** Selects the earlier recovery point whose objects a new backup may reuse. */
 import type { PointKind } from '../core/ids.ts'
-import { baseOfDump, baseOfIncremental } from '../core/points.ts'
+import { selectDumpBase, selectIncrementalBase } from '../core/points.ts'
 import type { Manifest } from '../core/records.ts'
-import { isArchive } from '../core/storage-classes.ts'
-import type { Reader } from '../storage/store.ts'
+import { isArchiveClass } from '../core/storage-classes.ts'
+import type { StoreReader } from '../storage/store.ts'
 import type { Catalog } from './catalog.ts'
 import { mapConcurrently } from './concurrent.ts'
-import { checkStored } from './stored.ts'
+import { checkStoredObjects } from './stored.ts'
 
 /** The properties of a new backup that determine its base. */
 export interface NewBackup {
@@ -27,7 +27,7 @@ export interface ChosenBase {
  * Backup kinds that never reuse objects. A safety backup may soon be the only copy of the data, so it must not depend on old, unread
  * objects.
  */
-const STANDALONE: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration']
+const STANDALONE_KINDS: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration']
 
 /**
  * Returns the base for a new backup. Without a base, the backup stores all data again.
@@ -35,14 +35,14 @@ const STANDALONE: readonly PointKind[] = ['full', 'pre_restore', 'pre_migration'
  * A base is rejected if an object is missing, damaged or in an archive storage class. For drivers without incremental backups, it is also
  * rejected if an object is locked or the encryption recipients have changed.
  */
-export async function chooseBase(catalog: Catalog, store: Reader, backup: NewBackup): Promise<ChosenBase> {
+export async function selectBasePoint(catalog: Catalog, store: StoreReader, backup: NewBackup): Promise<ChosenBase> {
   const { source, kind, incremental, recipients } = backup
-  if (incremental ? kind !== 'incremental' : STANDALONE.includes(kind)) return {}
-  const point = (incremental ? baseOfIncremental : baseOfDump)(await catalog.listPoints(source))
+  if (incremental ? kind !== 'incremental' : STANDALONE_KINDS.includes(kind)) return {}
+  const point = (incremental ? selectIncrementalBase : selectDumpBase)(await catalog.listPoints(source))
   const base = point && (await catalog.findManifest(source, point.id))
   if (!base) return {}
   const found = new Map(await mapConcurrently(base.artifacts, async ({ key }) => [key, await store.head(key)] as const))
-  const damage = (await checkStored({ head: async (key) => found.get(key) }, base)).find(({ ok }) => !ok)
+  const damage = (await checkStoredObjects({ head: async (key) => found.get(key) }, base)).find(({ ok }) => !ok)
   if (damage) {
     const why = `${damage.name}: ${damage.actual} instead of ${damage.expected}`
     return {
@@ -50,7 +50,7 @@ export async function chooseBase(catalog: Catalog, store: Reader, backup: NewBac
     }
   }
   const objects = [...found.values()]
-  if (objects.some((object) => isArchive(object?.storageClass))) return {}
+  if (objects.some((object) => isArchiveClass(object?.storageClass))) return {}
   if (incremental) return { base }
   // The lock on a reused object would expire before the locks of the new recovery point.
   const isLocked = objects.some((object) => object?.retainUntil !== undefined)

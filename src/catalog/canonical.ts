@@ -14,6 +14,6 @@ export function canonicalBytes(record: unknown): Buffer {
 }
 
 /** Returns the BLAKE3 digest as a hex string, the form used in all records. */
-export function digestOf(bytes: Uint8Array): string {
+export function blake3Hex(bytes: Uint8Array): string {
   return blake3(bytes).toString('hex')
 }

@@ -2,24 +2,31 @@
 import { HoldfastError } from '../core/errors.ts'
 import type { PointKind } from '../core/ids.ts'
 import type { SetRecord } from '../core/sets.ts'
-import type { Hold, KeyNote, Manifest, PointSummary, Proof } from '../core/records.ts'
-import type { Reader, Store } from '../storage/store.ts'
-import { appendEvidence, type ChainReport, type EvidenceHead, type NewEvidence, publishHead, verifyEvidence } from './evidence.ts'
-import { type CopyOptions, type Copied, copyPoint } from './copy.ts'
-import { bringAllNotes, compareCopies, type CopyState } from './copy-notes.ts'
-import { bringSets } from './copy-sets.ts'
+import type { Hold, KeyRotationRecord, Manifest, PointSummary, VerificationRecord } from '../core/records.ts'
+import type { StoreReader, Store } from '../storage/store.ts'
+import {
+  appendAuditRecord,
+  type AuditLogReport,
+  type AuditLogHead,
+  type NewAuditRecord,
+  publishAuditHead,
+  verifyAuditLog,
+} from './evidence.ts'
+import { type ReplicatePointOptions, type ReplicatedPoint, replicatePoint } from './copy.ts'
+import { replicateSourceAnnotations, compareReplicas, type ReplicaState } from './copy-notes.ts'
+import { replicateSets } from './copy-sets.ts'
 import { manifestKey } from './keys.ts'
-import { type PublishedManifest, type Publishing, publishManifest, readManifest } from './manifests.ts'
-import { addHold, addKeys, appendProof, holdsOf, keysOf, proofsOf } from './notes.ts'
-import type { HeadersOf } from '../pipeline/under-header.ts'
+import { type PublishedManifest, type PublishOptions, publishManifest, readManifest } from './manifests.ts'
+import { addHold, addKeyRotation, appendVerification, listHolds, listKeyRotations, listVerifications } from './notes.ts'
+import type { RotatedHeaderLookup } from '../pipeline/under-header.ts'
 import { type CatalogContext, requireSigner } from './records.ts'
-import { deletePoint, discard, type Removed } from './remove.ts'
-import { createHeaders, readersOf } from './rotated.ts'
+import { deletePoint, discardUnpublished, type DeletionResult } from './remove.ts'
+import { createRotatedHeaderLookup, findCommonRecipients } from './rotated.ts'
 import { reserveId } from './reserve.ts'
 import { listSets, publishSet } from './sets.ts'
-import { settle } from './settle.ts'
-import { rebuildIndex, type Seen, type Survey, survey } from './survey.ts'
-import { type SweepOptions, type Swept, sweepOrphans } from './sweep.ts'
+import { deleteAttemptLeftovers } from './settle.ts'
+import { rebuildIndex, type ListingCache, type CatalogListing, listCatalog } from './survey.ts'
+import { type SweepOptions, type SweepResult, sweepOrphans } from './sweep.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export interface Catalog {
@@ -30,7 +37,7 @@ export interface Catalog {
    */
   reserveId(source: string, kind: PointKind, at: Date, owner?: string): Promise<string>
   /** Checks that all artifacts are stored, then makes the recovery point visible. The last step of a backup; idempotent within a run. */
-  publishManifest(manifest: Manifest, options?: Publishing): Promise<PublishedManifest>
+  publishManifest(manifest: Manifest, options?: PublishOptions): Promise<PublishedManifest>
   /** Reads and validates a manifest. Throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY. */
   readManifest(source: string, id: string): Promise<PublishedManifest>
   /** Like `readManifest`, but returns undefined if the manifest is missing. */
@@ -39,29 +46,29 @@ export interface Catalog {
   /** Lists the recovery points that have a valid manifest, sorted by source and then oldest first. */
   listPoints(source?: string): Promise<PointSummary[]>
   /** Like `listPoints`, and also reports invalid records. With the cache of an earlier call, it reads only changed records. */
-  survey(source?: string, seen?: Seen): Promise<Survey>
+  survey(source?: string, seen?: ListingCache): Promise<CatalogListing>
   /** Reads every record again and writes a new index generation. */
-  rebuildIndex(): Promise<Survey>
-  appendProof(proof: Proof): Promise<string>
-  proofsOf(source: string, id: string): Promise<Proof[]>
+  rebuildIndex(): Promise<CatalogListing>
+  appendProof(proof: VerificationRecord): Promise<string>
+  proofsOf(source: string, id: string): Promise<VerificationRecord[]>
   addHold(hold: Hold): Promise<string>
   holdsOf(source: string, id: string): Promise<Hold[]>
   /** Stores a key rotation annotation, which lets its recipients decrypt the recovery point too. */
-  addKeys(note: KeyNote): Promise<string>
-  keysOf(source: string, id: string): Promise<KeyNote[]>
+  addKeys(note: KeyRotationRecord): Promise<string>
+  keysOf(source: string, id: string): Promise<KeyRotationRecord[]>
   /** Returns the recipients that can decrypt the whole recovery point, including objects shared with its parents. */
   readersOf(manifest: Manifest): Promise<string[]>
   /** Returns a lookup for rotated age headers. It caches annotations, so create a new lookup for each read operation. */
-  headers(): HeadersOf
-  deletePoint(source: string, id: string): Promise<Removed>
-  discard(source: string, id: string): Promise<Removed>
+  headers(): RotatedHeaderLookup
+  deletePoint(source: string, id: string): Promise<DeletionResult>
+  discard(source: string, id: string): Promise<DeletionResult>
   /** Deletes leftovers of failed attempts after the backup was published or discarded. Does nothing while the backup is running. */
-  settle(source: string, id: string): Promise<Removed>
-  sweepOrphans(source: string, options: SweepOptions): Promise<Swept>
+  settle(source: string, id: string): Promise<DeletionResult>
+  sweepOrphans(source: string, options: SweepOptions): Promise<SweepResult>
   /** Replicates a recovery point byte for byte to another store. Idempotent. Its parents must be replicated first. */
-  copyPoint(to: Store, source: string, id: string, options?: CopyOptions): Promise<Copied>
+  copyPoint(to: Store, source: string, id: string, options?: ReplicatePointOptions): Promise<ReplicatedPoint>
   /** Lists the recovery points that have a replica in `to`, with the annotations that each replica lacks. */
-  compareCopies(to: Store, source: string): Promise<CopyState[]>
+  compareCopies(to: Store, source: string): Promise<ReplicaState[]>
   /** Replicates missing annotations and recovery set records. Returns an error message for each invalid record that was skipped. */
   bringNotes(to: Store, source: string): Promise<string[]>
   /** Stores the record of a recovery set. Idempotent within a run. */
@@ -69,9 +76,9 @@ export interface Catalog {
   /** Lists recovery sets, newest first, optionally filtered by set name. */
   listSets(set?: string): Promise<SetRecord[]>
   /** Appends a record to the writer's audit log and returns its sequence number. */
-  appendEvidence(writer: string, evidence: NewEvidence): Promise<number>
-  verifyEvidence(writer: string, headsIn?: Reader): Promise<ChainReport>
-  publishHead(writer: string, elsewhere: Store): Promise<EvidenceHead>
+  appendEvidence(writer: string, evidence: NewAuditRecord): Promise<number>
+  verifyEvidence(writer: string, headsIn?: StoreReader): Promise<AuditLogReport>
+  publishHead(writer: string, elsewhere: Store): Promise<AuditLogHead>
 }
 
 /** Creates the catalog of a repository. Without a signer, operations that sign a record throw. */
@@ -89,36 +96,39 @@ export function createCatalog(context: CatalogContext): Catalog {
     publishManifest: (manifest, options) => publishManifest(context, manifest, options),
     readManifest: (source, id) =>
       readManifest(context, source, id).catch((error: unknown) => {
-        throw missingPoint(error, source, id)
+        throw explainMissingPoint(error, source, id)
       }),
     findManifest: async (source, id) => ((await hasManifest(source, id)) ? (await readManifest(context, source, id)).manifest : undefined),
-    listPoints: async (source) => (await survey(context, source)).points,
-    survey: (source, seen) => survey(context, source, seen),
+    listPoints: async (source) => (await listCatalog(context, source)).points,
+    survey: (source, seen) => listCatalog(context, source, seen),
     rebuildIndex: () => rebuildIndex(context),
-    appendProof: (proof) => appendProof(context, proof),
-    proofsOf: (source, id) => proofsOf(context, source, id),
+    appendProof: (proof) => appendVerification(context, proof),
+    proofsOf: (source, id) => listVerifications(context, source, id),
     addHold: (hold) => addHold(context, hold),
-    holdsOf: (source, id) => holdsOf(context, source, id),
-    addKeys: (note) => addKeys(context, note),
-    keysOf: (source, id) => keysOf(context, source, id),
-    readersOf: (manifest) => readersOf(context, manifest),
-    headers: () => createHeaders(context),
+    holdsOf: (source, id) => listHolds(context, source, id),
+    addKeys: (note) => addKeyRotation(context, note),
+    keysOf: (source, id) => listKeyRotations(context, source, id),
+    readersOf: (manifest) => findCommonRecipients(context, manifest),
+    headers: () => createRotatedHeaderLookup(context),
     deletePoint: (source, id) => deletePoint(context, source, id),
-    discard: (source, id) => discard(context, source, id),
-    settle: (source, id) => settle(context, source, id),
+    discard: (source, id) => discardUnpublished(context, source, id),
+    settle: (source, id) => deleteAttemptLeftovers(context, source, id),
     sweepOrphans: (source, options) => sweepOrphans(context, source, options),
-    copyPoint: (to, source, id, options) => copyPoint(context, to, { source, id }, options),
-    compareCopies: (to, source) => compareCopies(store, to, source),
-    bringNotes: async (to, source) => [...(await bringAllNotes(context, to, source)), ...(await bringSets(context, to, source))],
+    copyPoint: (to, source, id, options) => replicatePoint(context, to, { source, id }, options),
+    compareCopies: (to, source) => compareReplicas(store, to, source),
+    bringNotes: async (to, source) => [
+      ...(await replicateSourceAnnotations(context, to, source)),
+      ...(await replicateSets(context, to, source)),
+    ],
     publishSet: (record) => publishSet(context, record),
     listSets: (set) => listSets(context, set),
-    appendEvidence: (writer, evidence) => appendEvidence(context, writer, evidence),
-    verifyEvidence: (writer, headsIn) => verifyEvidence(context, writer, headsIn),
-    publishHead: (writer, elsewhere) => publishHead(context, writer, elsewhere),
+    appendEvidence: (writer, evidence) => appendAuditRecord(context, writer, evidence),
+    verifyEvidence: (writer, headsIn) => verifyAuditLog(context, writer, headsIn),
+    publishHead: (writer, elsewhere) => publishAuditHead(context, writer, elsewhere),
   }
 }
 
-function missingPoint(error: unknown, source: string, id: string): unknown {
+function explainMissingPoint(error: unknown, source: string, id: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') return error
   return new HoldfastError('NOT_FOUND', `${source} has no recovery point ${id}`, {
     object: id,

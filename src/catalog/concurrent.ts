@@ -1,10 +1,14 @@
 /** Runs many small requests in parallel, because a remote repository takes about 30 ms to answer each. */
-const AT_ONCE = 16
+const DEFAULT_CONCURRENCY = 16
 
 /**
  * Maps the items with a concurrency limit and returns the results in input order. Rejects on the first failure and starts no further items.
  */
-export async function mapConcurrently<T, R>(items: readonly T[], work: (item: T) => Promise<R>, atOnce = AT_ONCE): Promise<R[]> {
+export async function mapConcurrently<T, R>(
+  items: readonly T[],
+  work: (item: T) => Promise<R>,
+  concurrency = DEFAULT_CONCURRENCY,
+): Promise<R[]> {
   const results = new Array<R>(items.length)
   let next = 0
   let failed = false
@@ -19,6 +23,6 @@ export async function mapConcurrently<T, R>(items: readonly T[], work: (item: T)
       }
     }
   }
-  await Promise.all(Array.from({ length: Math.min(atOnce, items.length) }, worker))
+  await Promise.all(Array.from({ length: Math.min(concurrency, items.length) }, worker))
   return results
 }

@@ -2,17 +2,17 @@
 import { HoldfastError } from '../core/errors.ts'
 import type { Artifact } from '../core/records.ts'
 import type { Progress } from '../drivers/driver.ts'
-import type { Bandwidth } from '../pipeline/bandwidth.ts'
-import { download, requireStored } from '../pipeline/download.ts'
+import type { BandwidthLimiter } from '../pipeline/bandwidth.ts'
+import { downloadArtifact, requireStoredObject } from '../pipeline/download.ts'
 import { uploadStream } from '../pipeline/upload.ts'
-import type { Reader, Store } from '../storage/store.ts'
+import type { StoreReader, Store } from '../storage/store.ts'
 import { mapConcurrently } from './concurrent.ts'
 
 /** Options for replicating objects. */
-export interface SendOptions {
+export interface ReplicateObjectsOptions {
   signal?: AbortSignal
   /** Bandwidth limit of the destination repository. */
-  bandwidth?: Bandwidth | undefined
+  bandwidth?: BandwidthLimiter | undefined
   onProgress?(progress: Progress): void
   /**
    * If true, reads objects that already exist at the destination. A damaged object can have the right size, and even the right stored
@@ -23,13 +23,13 @@ export interface SendOptions {
   isPublished?(key: string): boolean
 }
 
-export interface Sent {
+export interface ReplicationTotals {
   objects: number
   bytes: number
 }
 
 /** Objects up to this size are copied concurrently, because request latency dominates. One larger object saturates the network alone. */
-const SMALL = 1024 * 1024
+const SMALL_OBJECT_BYTES = 1024 * 1024
 
 /**
  * Copies the artifacts that the destination lacks, and replaces damaged ones.
@@ -38,35 +38,46 @@ const SMALL = 1024 * 1024
  * @throws INTEGRITY if an object in `from` does not match its artifact entry.
  * @throws OBJECT_LOCKED if the destination has a different, locked object at the key.
  */
-export async function sendObjects(from: Reader, to: Store, artifacts: readonly Artifact[], options: SendOptions): Promise<Sent> {
-  const sent: Sent = { objects: 0, bytes: 0 }
+export async function replicateObjects(
+  from: StoreReader,
+  to: Store,
+  artifacts: readonly Artifact[],
+  options: ReplicateObjectsOptions,
+): Promise<ReplicationTotals> {
+  const sent: ReplicationTotals = { objects: 0, bytes: 0 }
   const totalBytes = artifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
   let done = 0
-  const say = (bytes: number) => options.onProgress?.({ phase: 'copy', bytes: done + bytes, totalBytes })
+  const reportProgress = (bytes: number) => options.onProgress?.({ phase: 'copy', bytes: done + bytes, totalBytes })
   const send = async (artifact: Artifact) => {
-    if (await sendObject(from, to, artifact, { ...options, onStored: ({ bytes }) => say(bytes) })) {
+    if (await replicateObject(from, to, artifact, { ...options, onStored: ({ bytes }) => reportProgress(bytes) })) {
       sent.objects += 1
       sent.bytes += artifact.storedBytes
     }
     done += artifact.storedBytes
-    say(0)
+    reportProgress(0)
   }
   await mapConcurrently(
-    artifacts.filter(({ storedBytes }) => storedBytes <= SMALL),
+    artifacts.filter(({ storedBytes }) => storedBytes <= SMALL_OBJECT_BYTES),
     send,
   )
-  for (const artifact of artifacts.filter(({ storedBytes }) => storedBytes > SMALL)) await send(artifact)
+  for (const artifact of artifacts.filter(({ storedBytes }) => storedBytes > SMALL_OBJECT_BYTES)) await send(artifact)
   return sent
 }
 
-type ObjectOptions = SendOptions & { onStored(stored: { bytes: number }): void }
+type ObjectOptions = ReplicateObjectsOptions & { onStored(stored: { bytes: number }): void }
 
 /** Returns false if the destination already had the object. The upload completes only after the digest was checked. */
-async function sendObject(from: Reader, to: Store, artifact: Artifact, options: ObjectOptions, tries = 2): Promise<boolean> {
+async function replicateObject(
+  from: StoreReader,
+  to: Store,
+  artifact: Artifact,
+  options: ObjectOptions,
+  attemptsLeft = 2,
+): Promise<boolean> {
   const { signal, bandwidth, onStored } = options
-  if (await isThere(to, artifact, options)) return false
-  await requireStored(from, artifact)
-  const { stream } = download(from, artifact, { ...(signal && { signal }) })
+  if (await keepIfIntact(to, artifact, options)) return false
+  await requireStoredObject(from, artifact)
+  const { stream } = downloadArtifact(from, artifact, { ...(signal && { signal }) })
   try {
     const { storeCrc32 } = await uploadStream(to, artifact.key, stream, { ...(signal && { signal }), bandwidth, onStored })
     const { storeChecksum } = artifact
@@ -81,8 +92,8 @@ async function sendObject(from: Reader, to: Store, artifact: Artifact, options: 
     return true
   } catch (error) {
     // A stale attempt has uploaded the object in the meantime.
-    if (tries > 1 && error instanceof HoldfastError && error.code === 'STORE_CONFLICT')
-      return sendObject(from, to, artifact, options, tries - 1)
+    if (attemptsLeft > 1 && error instanceof HoldfastError && error.code === 'STORE_CONFLICT')
+      return replicateObject(from, to, artifact, options, attemptsLeft - 1)
     throw error
   }
 }
@@ -91,10 +102,10 @@ async function sendObject(from: Reader, to: Store, artifact: Artifact, options: 
  * Returns true if the destination has an intact copy, and deletes a damaged one. Damaged copies are expected only in unpublished replicas
  * and after a failed verification.
  */
-async function isThere(to: Store, artifact: Artifact, options: SendOptions): Promise<boolean> {
+async function keepIfIntact(to: Store, artifact: Artifact, options: ReplicateObjectsOptions): Promise<boolean> {
   const found = await to.head(artifact.key)
   if (!found) return false
-  if (await isSame(to, artifact, found, options)) return true
+  if (await matchesArtifact(to, artifact, found, options)) return true
   if ((await to.delete(artifact.key)) !== 'locked') return false
   throw new HoldfastError('OBJECT_LOCKED', `Cannot copy ${artifact.key} to ${to.name}: a different object is there, and it is locked`, {
     object: artifact.key,
@@ -102,18 +113,18 @@ async function isThere(to: Store, artifact: Artifact, options: SendOptions): Pro
   })
 }
 
-async function isSame(
+async function matchesArtifact(
   to: Store,
   artifact: Artifact,
   found: { size: number; crc32?: string },
-  { signal, again = false, isPublished }: SendOptions,
+  { signal, again = false, isPublished }: ReplicateObjectsOptions,
 ): Promise<boolean> {
   if (found.size !== artifact.storedBytes) return false
-  const compares = found.crc32 !== undefined && artifact.storeChecksum !== undefined
-  if (compares && found.crc32 !== artifact.storeChecksum?.value) return false
-  if (!again && (compares || isPublished?.(artifact.key))) return true
+  const canCompareCrc = found.crc32 !== undefined && artifact.storeChecksum !== undefined
+  if (canCompareCrc && found.crc32 !== artifact.storeChecksum?.value) return false
+  if (!again && (canCompareCrc || isPublished?.(artifact.key))) return true
   try {
-    for await (const chunk of download(to, artifact, { ...(signal && { signal }) }).stream) void chunk
+    for await (const chunk of downloadArtifact(to, artifact, { ...(signal && { signal }) }).stream) void chunk
     return true
   } catch (error) {
     if (error instanceof HoldfastError && error.code === 'INTEGRITY') return false

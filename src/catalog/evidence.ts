@@ -6,17 +6,17 @@
  */
 import { z } from 'zod'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { type Evidence, evidenceSchema, signatureSchema } from '../core/records.ts'
-import { readAll, type Reader, type Store } from '../storage/store.ts'
-import { canonicalBytes, digestOf } from './canonical.ts'
+import { type AuditRecord, auditRecordSchema, signatureSchema } from '../core/records.ts'
+import { readObject, type StoreReader, type Store } from '../storage/store.ts'
+import { canonicalBytes, blake3Hex } from './canonical.ts'
 import { mapConcurrently } from './concurrent.ts'
-import { evidencePrefix, headsPrefix, numberedKey, numberOf } from './keys.ts'
-import { type CatalogContext, openRecord, readRecord, seal } from './records.ts'
+import { auditLogPrefix, auditHeadsPrefix, numberedKey, parseKeyNumber } from './keys.ts'
+import { type CatalogContext, parseSignedRecord, readRecord, signRecord } from './records.ts'
 
 /** The fields that the caller supplies. The sequence number, previous digest and signature are added on append. */
-export type NewEvidence = Pick<Evidence, 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome' | 'report'>
+export type NewAuditRecord = Pick<AuditRecord, 'at' | 'workflow' | 'workflowId' | 'runId' | 'outcome' | 'report'>
 
-export const headSchema = z.looseObject({
+export const auditHeadSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('evidence-head'),
   writer: z.string(),
@@ -25,35 +25,35 @@ export const headSchema = z.looseObject({
   at: z.iso.datetime({ offset: true }),
   signature: signatureSchema.optional(),
 })
-export type EvidenceHead = z.infer<typeof headSchema>
+export type AuditLogHead = z.infer<typeof auditHeadSchema>
 
-export interface ChainReport {
+export interface AuditLogReport {
   records: number
   head?: { number: number; digest: string }
   /** Empty if the chain is intact up to the newest published head. */
   problems: { key: string; problem: string }[]
 }
 
-type Reading = Pick<CatalogContext, 'store' | 'verifier'>
+type CatalogReadContext = Pick<CatalogContext, 'store' | 'verifier'>
 /** Number of recent records in which a retry searches for its own earlier record. */
-const LOOK_BACK = 8
-const MOST_CONFLICTS = 50
+const DEDUPLICATION_WINDOW = 8
+const MAX_CONFLICTS = 50
 
 /**
  * Appends a record and returns its sequence number. A retry returns the number of the identical recent record instead of adding a
  * duplicate.
  */
-export async function appendEvidence(context: CatalogContext, writer: string, evidence: NewEvidence): Promise<number> {
-  const prefix = evidencePrefix(writer)
-  for (let conflicts = 0; conflicts < MOST_CONFLICTS; conflicts++) {
-    const numbers = await numbersBelow(context.store, prefix)
+export async function appendAuditRecord(context: CatalogContext, writer: string, evidence: NewAuditRecord): Promise<number> {
+  const prefix = auditLogPrefix(writer)
+  for (let conflicts = 0; conflicts < MAX_CONFLICTS; conflicts++) {
+    const numbers = await listSequenceNumbers(context.store, prefix)
     // A damaged record must not block new ones. The chain continues after it, and `verifyAuditLog` reports the damage.
-    const recent = await mapConcurrently(numbers.slice(-LOOK_BACK), (number) => readLink(context, prefix, writer, number))
-    const own = recent.find(({ record }) => record && isSame(record, evidence))
+    const recent = await mapConcurrently(numbers.slice(-DEDUPLICATION_WINDOW), (number) => readLink(context, prefix, writer, number))
+    const own = recent.find(({ record }) => record && hasSameContent(record, evidence))
     if (own?.record) return own.record.number
     const number = (numbers.at(-1) ?? 0) + 1
     const previous = recent.at(-1)?.digest
-    const { bytes } = seal(context, evidenceSchema, {
+    const { bytes } = signRecord(context, auditRecordSchema, {
       format: 'holdfast/v1',
       type: 'evidence',
       writer,
@@ -65,7 +65,7 @@ export async function appendEvidence(context: CatalogContext, writer: string, ev
   }
   throw new HoldfastError(
     'STORE_CONFLICT',
-    `Cannot write the record of this run: other runs of ${writer} were faster ${MOST_CONFLICTS} times`,
+    `Cannot write the record of this run: other runs of ${writer} were faster ${MAX_CONFLICTS} times`,
     {
       object: prefix,
       retryable: true,
@@ -75,26 +75,26 @@ export async function appendEvidence(context: CatalogContext, writer: string, ev
 }
 
 /** Signs the number and digest of the last record and writes them to another store, so that a later truncation is detectable. */
-export async function publishHead(context: CatalogContext, writer: string, elsewhere: Store): Promise<EvidenceHead> {
-  const prefix = evidencePrefix(writer)
-  const number = (await numbersBelow(context.store, prefix)).at(-1)
+export async function publishAuditHead(context: CatalogContext, writer: string, headStore: Store): Promise<AuditLogHead> {
+  const prefix = auditLogPrefix(writer)
+  const number = (await listSequenceNumbers(context.store, prefix)).at(-1)
   if (number === undefined) throw new HoldfastError('NOT_FOUND', `the repository has no records written by ${writer}`, { object: prefix })
-  const { record, digest } = await readRecord(context, evidenceSchema, numberedKey(prefix, number))
-  const head: EvidenceHead = { format: 'holdfast/v1', type: 'evidence-head', writer, number, digest, at: record.at }
-  await elsewhere.put(numberedKey(headsPrefix(writer), number), seal(context, headSchema, head).bytes, { ifAbsent: true })
+  const { record, digest } = await readRecord(context, auditRecordSchema, numberedKey(prefix, number))
+  const head: AuditLogHead = { format: 'holdfast/v1', type: 'evidence-head', writer, number, digest, at: record.at }
+  await headStore.put(numberedKey(auditHeadsPrefix(writer), number), signRecord(context, auditHeadSchema, head).bytes, { ifAbsent: true })
   return head
 }
 
 /** Checks the whole chain. Truncation is detected only if `headsIn`, the store given to `publishAuditHead`, is provided. */
-export async function verifyEvidence(context: Reading, writer: string, headsIn?: Reader): Promise<ChainReport> {
-  const prefix = evidencePrefix(writer)
-  const numbers = await numbersBelow(context.store, prefix)
-  const problems: ChainReport['problems'] = []
+export async function verifyAuditLog(context: CatalogReadContext, writer: string, headsIn?: StoreReader): Promise<AuditLogReport> {
+  const prefix = auditLogPrefix(writer)
+  const numbers = await listSequenceNumbers(context.store, prefix)
+  const problems: AuditLogReport['problems'] = []
   const records = await mapConcurrently(numbers, (number) => readLink(context, prefix, writer, number))
   for (const [index, number] of numbers.entries()) {
     const key = numberedKey(prefix, number)
     const before = index === 0 ? 0 : (numbers[index - 1] as number)
-    const { record, problem } = records[index] as Link
+    const { record, problem } = records[index] as ChainLink
     if (problem) problems.push({ key, problem })
     if (number !== before + 1) problems.push({ key, problem: `the records ${before + 1} to ${number - 1} are missing` })
     else if (record && record.previous !== records[index - 1]?.digest)
@@ -109,18 +109,18 @@ export async function verifyEvidence(context: Reading, writer: string, headsIn?:
 }
 
 /** A stored audit record. If it is invalid, `problem` is set instead of `record`. */
-interface Link {
+interface ChainLink {
   digest: string
-  record?: Evidence
+  record?: AuditRecord
   problem?: string
 }
 
-async function readLink(context: Reading, prefix: string, writer: string, number: number): Promise<Link> {
+async function readLink(context: CatalogReadContext, prefix: string, writer: string, number: number): Promise<ChainLink> {
   const key = numberedKey(prefix, number)
-  const bytes = await readAll(context.store, key)
-  const digest = digestOf(bytes)
+  const bytes = await readObject(context.store, key)
+  const digest = blake3Hex(bytes)
   try {
-    const { record } = openRecord(context.verifier, evidenceSchema, key, bytes)
+    const { record } = parseSignedRecord(context.verifier, auditRecordSchema, key, bytes)
     if (record.writer === writer && record.number === number) return { digest, record }
     return { digest, problem: `it is record ${record.number} of ${record.writer}` }
   } catch (error) {
@@ -130,17 +130,17 @@ async function readLink(context: Reading, prefix: string, writer: string, number
 }
 
 async function compareHeads(
-  context: Reading,
+  context: CatalogReadContext,
   writer: string,
-  headsIn: Reader,
+  headsIn: StoreReader,
   digests: Map<number, string | undefined>,
-): Promise<ChainReport['problems']> {
-  const prefix = headsPrefix(writer)
-  const problems: ChainReport['problems'] = []
-  for (const number of await numbersBelow(headsIn, prefix)) {
+): Promise<AuditLogReport['problems']> {
+  const prefix = auditHeadsPrefix(writer)
+  const problems: AuditLogReport['problems'] = []
+  for (const number of await listSequenceNumbers(headsIn, prefix)) {
     const key = numberedKey(prefix, number)
-    const { record } = await readRecord({ store: headsIn, verifier: context.verifier }, headSchema, key)
-    const evidence = numberedKey(evidencePrefix(writer), record.number)
+    const { record } = await readRecord({ store: headsIn, verifier: context.verifier }, auditHeadSchema, key)
+    const evidence = numberedKey(auditLogPrefix(writer), record.number)
     if (!digests.has(record.number)) problems.push({ key: evidence, problem: `it is missing, although the head of ${record.at} lists it` })
     else if (digests.get(record.number) !== record.digest)
       problems.push({ key: evidence, problem: `it is not the record that the head of ${record.at} lists` })
@@ -148,16 +148,16 @@ async function compareHeads(
   return problems
 }
 
-function isSame(record: Evidence, evidence: NewEvidence): boolean {
-  const facts = ({ workflow, workflowId, runId, outcome, report }: NewEvidence) =>
+function hasSameContent(record: AuditRecord, evidence: NewAuditRecord): boolean {
+  const facts = ({ workflow, workflowId, runId, outcome, report }: NewAuditRecord) =>
     canonicalBytes(JSON.parse(JSON.stringify({ workflow, workflowId, runId, outcome, report })))
   return facts(record).equals(facts(evidence))
 }
 
-async function numbersBelow(store: Reader, prefix: string): Promise<number[]> {
+async function listSequenceNumbers(store: StoreReader, prefix: string): Promise<number[]> {
   const numbers: number[] = []
   for await (const { key } of store.list(prefix)) {
-    const number = numberOf(prefix, key)
+    const number = parseKeyNumber(prefix, key)
     if (number !== undefined) numbers.push(number)
   }
   return numbers

@@ -1,24 +1,24 @@
 /** The index: a signed cache of recovery point summaries, written in numbered generations. The manifests remain the source of truth. */
 import { z } from 'zod'
-import { isUnsound } from '../core/errors.ts'
+import { isIntegrityError } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { signatureSchema } from '../core/records.ts'
-import { indexPrefix, numberedKey, numberOf } from './keys.ts'
-import { type CatalogContext, isGone, readRecord, seal } from './records.ts'
+import { indexPrefix, numberedKey, parseKeyNumber } from './keys.ts'
+import { type CatalogContext, isNotFoundError, readRecord, signRecord } from './records.ts'
 
 /** A cached summary. It is valid while `fingerprint` matches the objects that it was computed from. */
 export interface IndexEntry {
   fingerprint: string
   summary: PointSummary
 }
-export interface Generation {
+export interface IndexGeneration {
   number: number
   entries: IndexEntry[]
   /** Generations that were skipped because they are invalid or missing. */
-  problems: Problem[]
+  problems: CatalogProblem[]
 }
 /** A record that could not be used, with its object key and error code. */
-export interface Problem {
+export interface CatalogProblem {
   key: string
   code: string
   message: string
@@ -38,17 +38,20 @@ const generationSchema = z.looseObject({
   signature: signatureSchema.optional(),
 })
 
-const KEPT = 3
+const KEPT_GENERATIONS = 3
 
 /**
  * Returns the entries of the newest valid generation, or no entries, with the highest generation number. Returns `known` if it is still the
  * newest.
  */
-export async function readGeneration(context: Pick<CatalogContext, 'store' | 'verifier'>, known?: Generation): Promise<Generation> {
-  const numbers = await numbersIn(context)
+export async function readGeneration(
+  context: Pick<CatalogContext, 'store' | 'verifier'>,
+  known?: IndexGeneration,
+): Promise<IndexGeneration> {
+  const numbers = await listGenerationNumbers(context)
   if (known && known.number === (numbers.at(-1) ?? 0)) return known
-  const problems: Problem[] = []
-  for (const number of numbers.slice(-KEPT).reverse()) {
+  const problems: CatalogProblem[] = []
+  for (const number of numbers.slice(-KEPT_GENERATIONS).reverse()) {
     const key = numberedKey(indexPrefix, number)
     try {
       const { record } = await readRecord(context, generationSchema, key)
@@ -56,7 +59,7 @@ export async function readGeneration(context: Pick<CatalogContext, 'store' | 've
       problems.push({ key, code: 'INTEGRITY', message: `${key} is generation ${record.number}` })
     } catch (error) {
       // The index is optional. Report the problem and fall back to an older generation or the manifests.
-      if (!isUnsound(error) && !isGone(error)) throw error
+      if (!isIntegrityError(error) && !isNotFoundError(error)) throw error
       problems.push({ key, code: error.code, message: error.message })
     }
   }
@@ -64,18 +67,29 @@ export async function readGeneration(context: Pick<CatalogContext, 'store' | 've
 }
 
 /** Writes a generation and deletes old ones. Returns undefined if another writer has already used the number. */
-export async function writeGeneration(context: CatalogContext, number: number, entries: IndexEntry[]): Promise<Generation | undefined> {
-  const { bytes } = seal(context, generationSchema, { format: 'holdfast/v1', type: 'index', number, at: new Date().toISOString(), entries })
+export async function writeGeneration(
+  context: CatalogContext,
+  number: number,
+  entries: IndexEntry[],
+): Promise<IndexGeneration | undefined> {
+  const { bytes } = signRecord(context, generationSchema, {
+    format: 'holdfast/v1',
+    type: 'index',
+    number,
+    at: new Date().toISOString(),
+    entries,
+  })
   const outcome = await context.store.put(numberedKey(indexPrefix, number), bytes, { ifAbsent: true })
   if (outcome === 'exists') return undefined
-  for (const old of (await numbersIn(context)).slice(0, -KEPT)) await context.store.delete(numberedKey(indexPrefix, old))
+  for (const old of (await listGenerationNumbers(context)).slice(0, -KEPT_GENERATIONS))
+    await context.store.delete(numberedKey(indexPrefix, old))
   return { number, entries, problems: [] }
 }
 
-async function numbersIn({ store }: Pick<CatalogContext, 'store'>): Promise<number[]> {
+async function listGenerationNumbers({ store }: Pick<CatalogContext, 'store'>): Promise<number[]> {
   const numbers: number[] = []
   for await (const { key } of store.list(indexPrefix)) {
-    const number = numberOf(indexPrefix, key)
+    const number = parseKeyNumber(indexPrefix, key)
     if (number !== undefined) numbers.push(number)
   }
   return numbers

@@ -1,10 +1,10 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
 import { HoldfastError } from '../core/errors.ts'
 import { type Manifest, manifestSchema } from '../core/records.ts'
-import { readAll } from '../storage/store.ts'
+import { readObject } from '../storage/store.ts'
 import { dataPrefix, manifestKey, reservationKey } from './keys.ts'
-import { type CatalogContext, misplaced, openRecord, readRecord, seal } from './records.ts'
-import { checkStored } from './stored.ts'
+import { type CatalogContext, misplacedRecordError, parseSignedRecord, readRecord, signRecord } from './records.ts'
+import { checkStoredObjects } from './stored.ts'
 
 /** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
 export interface PublishedManifest {
@@ -13,7 +13,7 @@ export interface PublishedManifest {
   key: string
 }
 
-export interface Publishing {
+export interface PublishOptions {
   /** Called just before the write. Throws if this attempt is stale, because its objects may be in the process of being deleted. */
   stillWanted?(): Promise<void>
   /**
@@ -32,21 +32,21 @@ export interface Publishing {
 export async function publishManifest(
   context: CatalogContext,
   manifest: Manifest,
-  { stillWanted, givenUp }: Publishing = {},
+  { stillWanted, givenUp }: PublishOptions = {},
 ): Promise<PublishedManifest> {
   const { source, id } = manifest
   const key = manifestKey(source, id)
-  checkPlaces(manifest, key)
-  const { bytes, digest, signed } = seal(context, manifestSchema, manifest)
-  await refuseMissing(context, manifest, key, AGAIN.backup)
+  checkArtifactKeys(manifest, key)
+  const { bytes, digest, signed } = signRecord(context, manifestSchema, manifest)
+  await requireArtifacts(context, manifest, key, RETRY_HINTS.backup)
   await stillWanted?.()
   const outcome = await context.store.put(key, bytes, { ifAbsent: true })
   if (outcome === 'created') {
-    await withdrawMissing(context, manifest, key, AGAIN.backup, givenUp)
-    return finish(context, { manifest: signed, digest, key })
+    await withdrawIfIncomplete(context, manifest, key, RETRY_HINTS.backup, givenUp)
+    return releaseReservation(context, { manifest: signed, digest, key })
   }
-  const found = await ownManifest(context, manifest, key)
-  if (found) return finish(context, found)
+  const found = await findOwnManifest(context, manifest, key)
+  if (found) return releaseReservation(context, found)
   throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: another manifest was written there at the same time; it was kept`, {
     object: key,
   })
@@ -55,22 +55,23 @@ export async function publishManifest(
 /**
  * Publishes a replica by writing the manifest bytes that were signed in the original repository. Idempotent. Throws like `publishManifest`.
  */
-export async function publishCopy(
+export async function publishReplica(
   { store }: Pick<CatalogContext, 'store'>,
   { manifest, bytes }: { manifest: Manifest; bytes: Buffer },
-  stillWanted?: Publishing['stillWanted'],
+  stillWanted?: PublishOptions['stillWanted'],
 ): Promise<void> {
   const key = manifestKey(manifest.source, manifest.id)
-  await refuseMissing({ store }, manifest, key, AGAIN.copy)
+  await requireArtifacts({ store }, manifest, key, RETRY_HINTS.copy)
   await stillWanted?.()
-  if ((await store.put(key, bytes, { ifAbsent: true })) === 'created') await withdrawMissing({ store }, manifest, key, AGAIN.copy)
-  else if (!(await readAll(store, key)).equals(bytes))
+  if ((await store.put(key, bytes, { ifAbsent: true })) === 'created')
+    await withdrawIfIncomplete({ store }, manifest, key, RETRY_HINTS.copy)
+  else if (!(await readObject(store, key)).equals(bytes))
     throw new HoldfastError('STORE_CONFLICT', `Cannot write ${key} to ${store.name}: a different manifest is there; it was kept`, {
       object: key,
     })
 }
 
-const AGAIN = { backup: 'start the backup again', copy: 'start the copy again' }
+const RETRY_HINTS = { backup: 'start the backup again', copy: 'start the copy again' }
 
 /** Reads a manifest and validates its signature, schema and location. Verification records refer to the returned `digest`. */
 export async function readManifest(
@@ -80,19 +81,19 @@ export async function readManifest(
 ): Promise<PublishedManifest> {
   const key = manifestKey(source, id)
   const { record, digest } = await readRecord(context, manifestSchema, key)
-  if (record.source !== source || record.id !== id) throw misplaced(key, `it is the manifest of ${record.source} ${record.id}`)
-  checkPlaces(record, key)
+  if (record.source !== source || record.id !== id) throw misplacedRecordError(key, `it is the manifest of ${record.source} ${record.id}`)
+  checkArtifactKeys(record, key)
   return { manifest: record, digest, key }
 }
 
 /** Throws INTEGRITY if a part is listed twice, or if an artifact lies outside this recovery point and its declared parents. */
-function checkPlaces({ source, id, artifacts, parents }: Manifest, key: string): void {
+function checkArtifactKeys({ source, id, artifacts, parents }: Manifest, key: string): void {
   const below = [id, ...parents].map((point) => dataPrefix(source, point))
   const parts = new Set<string>()
   for (const artifact of artifacts) {
     if (!below.some((prefix) => artifact.key.startsWith(prefix)))
-      throw misplaced(key, `its part ${artifact.part} refers to ${artifact.key}, outside ${below.join(', ')}`)
-    if (parts.has(artifact.part)) throw misplaced(key, `it lists the part ${artifact.part} twice`)
+      throw misplacedRecordError(key, `its part ${artifact.part} refers to ${artifact.key}, outside ${below.join(', ')}`)
+    if (parts.has(artifact.part)) throw misplacedRecordError(key, `it lists the part ${artifact.part} twice`)
     parts.add(artifact.part)
   }
 }
@@ -101,10 +102,13 @@ function checkPlaces({ source, id, artifacts, parents }: Manifest, key: string):
  * Returns the manifest that an earlier attempt of this run published before its worker died. Timestamps may differ, but artifacts must
  * match.
  */
-async function ownManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest | undefined> {
+async function findOwnManifest(context: CatalogContext, manifest: Manifest, key: string): Promise<PublishedManifest | undefined> {
   if (!(await context.store.head(key))) return undefined
-  const { record, digest } = openRecord(context.verifier, manifestSchema, key, await readAll(context.store, key))
-  const same = record.workflowId === manifest.workflowId && record.runId === manifest.runId && artifactsOf(record) === artifactsOf(manifest)
+  const { record, digest } = parseSignedRecord(context.verifier, manifestSchema, key, await readObject(context.store, key))
+  const same =
+    record.workflowId === manifest.workflowId &&
+    record.runId === manifest.runId &&
+    fingerprintArtifacts(record) === fingerprintArtifacts(manifest)
   if (!same) {
     throw new HoldfastError(
       'STORE_CONFLICT',
@@ -115,14 +119,14 @@ async function ownManifest(context: CatalogContext, manifest: Manifest, key: str
   return { manifest: record, digest, key }
 }
 
-function artifactsOf({ artifacts, reference }: Manifest): string {
+function fingerprintArtifacts({ artifacts, reference }: Manifest): string {
   return JSON.stringify([artifacts.map(({ key, blake3 }) => [key, blake3]), reference?.label, reference?.manifestDigest])
 }
 
-type OnStore = Pick<CatalogContext, 'store'>
+type StoreContext = Pick<CatalogContext, 'store'>
 
-async function refuseMissing(context: OnStore, manifest: Manifest, key: string, next: string): Promise<void> {
-  const list = await differences(context, manifest)
+async function requireArtifacts(context: StoreContext, manifest: Manifest, key: string, next: string): Promise<void> {
+  const list = await describeMismatches(context, manifest)
   if (list === '') return
   throw new HoldfastError('INTEGRITY', `Cannot publish ${key}: the objects in the repository are not those that it names: ${list}`, {
     object: key,
@@ -137,37 +141,41 @@ async function refuseMissing(context: OnStore, manifest: Manifest, key: string, 
  * the objects, and this function checks the objects after writing the manifest. In either order, no recovery point without data remains
  * listed.
  */
-async function withdrawMissing(
-  context: OnStore,
+async function withdrawIfIncomplete(
+  context: StoreContext,
   manifest: Manifest,
   key: string,
-  again: string,
-  givenUp?: Publishing['givenUp'],
+  retryHint: string,
+  givenUp?: PublishOptions['givenUp'],
 ): Promise<void> {
-  const list = (await differences(context, manifest)) || (await unreserved(context, manifest, givenUp))
+  const list = (await describeMismatches(context, manifest)) || (await describeLostReservation(context, manifest, givenUp))
   if (list === '') return
   const outcome = await context.store.delete(key)
   const now = outcome === 'locked' ? 'it is locked and could not be withdrawn' : 'it was withdrawn'
   throw new HoldfastError('INTEGRITY', `the objects of ${key} were removed while it was published, and ${now}: ${list}`, {
     object: key,
-    next: outcome === 'locked' ? `do not restore ${manifest.id}; delete it when its lock has ended` : again,
+    next: outcome === 'locked' ? `do not restore ${manifest.id}; delete it when its lock has ended` : retryHint,
   })
 }
 
 /** Detects a discarded backup that has no artifacts because an engine stores its data. Returns a description, or an empty string. */
-async function unreserved({ store }: OnStore, { source, id, artifacts }: Manifest, givenUp: Publishing['givenUp']): Promise<string> {
+async function describeLostReservation(
+  { store }: StoreContext,
+  { source, id, artifacts }: Manifest,
+  givenUp: PublishOptions['givenUp'],
+): Promise<string> {
   const reservation = reservationKey(source, id)
   if (artifacts.length > 0 || (await store.head(reservation)) || !(await givenUp?.())) return ''
   return `${reservation} is missing, and its run is stale`
 }
 
 /** Describes the stored objects that differ from the manifest. Returns an empty string if all match. */
-async function differences({ store }: OnStore, manifest: Manifest): Promise<string> {
-  const wrong = (await checkStored(store, manifest)).filter(({ ok }) => !ok)
+async function describeMismatches({ store }: StoreContext, manifest: Manifest): Promise<string> {
+  const wrong = (await checkStoredObjects(store, manifest)).filter(({ ok }) => !ok)
   return wrong.map(({ name, expected, actual }) => `${name}: ${actual} instead of ${expected}`).join('; ')
 }
 
-async function finish(context: CatalogContext, published: PublishedManifest): Promise<PublishedManifest> {
+async function releaseReservation(context: CatalogContext, published: PublishedManifest): Promise<PublishedManifest> {
   await context.store.delete(reservationKey(published.manifest.source, published.manifest.id))
   return published
 }

@@ -1,8 +1,8 @@
 /** Serializes signed JSON records, and validates their signature and schema when they are read. */
 import type { z } from 'zod'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { readAll, type Reader, type Store } from '../storage/store.ts'
-import { canonicalBytes, digestOf } from './canonical.ts'
+import { readObject, type StoreReader, type Store } from '../storage/store.ts'
+import { canonicalBytes, blake3Hex } from './canonical.ts'
 import type { Signer, Verifier } from './signing.ts'
 
 export interface CatalogContext {
@@ -14,7 +14,7 @@ export interface CatalogContext {
   verifier: Verifier
 }
 
-export interface Signed<T> {
+export interface VerifiedRecord<T> {
   record: T
   digest: string
 }
@@ -32,7 +32,7 @@ export function requireSigner({ signer, signerError }: CatalogContext): Signer {
  * @returns The bytes to store, their BLAKE3 digest and the signed record.
  * @throws KEY_MISSING if this worker has no signing key.
  */
-export function seal<T extends object>(
+export function signRecord<T extends object>(
   context: CatalogContext,
   schema: z.ZodType<T>,
   record: T,
@@ -40,7 +40,7 @@ export function seal<T extends object>(
   // Validate the JSON form that readers will see, so that a bad record fails now and not during a restore.
   const signed = requireSigner(context).sign(schema.parse(JSON.parse(JSON.stringify(record))) as T & object)
   const bytes = canonicalBytes(signed)
-  return { bytes, digest: digestOf(bytes), signed }
+  return { bytes, digest: blake3Hex(bytes), signed }
 }
 
 /**
@@ -63,13 +63,17 @@ export async function writeIfPossible<T>(write: () => Promise<T>): Promise<{ wri
  *
  * @throws NOT_FOUND, SIGNATURE_INVALID or INTEGRITY.
  */
-export async function readRecord<T>(context: { store: Reader; verifier: Verifier }, schema: z.ZodType<T>, key: string): Promise<Signed<T>> {
-  return openRecord(context.verifier, schema, key, await readAll(context.store, key))
+export async function readRecord<T>(
+  context: { store: StoreReader; verifier: Verifier },
+  schema: z.ZodType<T>,
+  key: string,
+): Promise<VerifiedRecord<T>> {
+  return parseSignedRecord(context.verifier, schema, key, await readObject(context.store, key))
 }
 
 /** Like `readRecord`, for bytes that were already read. `key` is used in error messages. */
-export function openRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer): Signed<T> {
-  const json = parse(key, bytes)
+export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: string, bytes: Buffer): VerifiedRecord<T> {
+  const json = parseJsonObject(key, bytes)
   verifier.verify(json, key)
   const parsed = schema.safeParse(json)
   if (!parsed.success) {
@@ -79,18 +83,18 @@ export function openRecord<T>(verifier: Verifier, schema: z.ZodType<T>, key: str
       next: 'use the version of Holdfast that wrote it',
     })
   }
-  return { record: parsed.data, digest: digestOf(bytes) }
+  return { record: parsed.data, digest: blake3Hex(bytes) }
 }
 
 /** Returns true for a NOT_FOUND error, for example if an object was deleted after it was listed. */
-export const isGone = (error: unknown): error is HoldfastError => error instanceof HoldfastError && error.code === 'NOT_FOUND'
+export const isNotFoundError = (error: unknown): error is HoldfastError => error instanceof HoldfastError && error.code === 'NOT_FOUND'
 
 /** Creates the INTEGRITY error for a record whose content does not match its key. */
-export function misplaced(key: string, why: string): HoldfastError {
+export function misplacedRecordError(key: string, why: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `${key} is in the wrong place: ${why}`, { object: key })
 }
 
-function parse(key: string, bytes: Buffer): object {
+function parseJsonObject(key: string, bytes: Buffer): object {
   try {
     const json: unknown = JSON.parse(bytes.toString('utf8'))
     if (json !== null && typeof json === 'object' && !Array.isArray(json)) return json

@@ -1,11 +1,11 @@
 /** Stores the temporary state of a running backup: the reservation of its ID, and the staged result that awaits publication. */
 import { HoldfastError } from '../core/errors.ts'
-import { type PointKind, pointId } from '../core/ids.ts'
-import { readAll } from '../storage/store.ts'
+import { type PointKind, formatPointId } from '../core/ids.ts'
+import { readObject } from '../storage/store.ts'
 import { pointPrefix, reservationKey } from './keys.ts'
-import { type CatalogContext, isGone } from './records.ts'
+import { type CatalogContext, isNotFoundError } from './records.ts'
 
-const MOST = 100
+const MAX_IDS_PER_SECOND = 100
 
 /**
  * Reserves an unused recovery point ID for the time `at`, so that backups started in the same second get different IDs. A retry by the same
@@ -18,8 +18,8 @@ export async function reserveId(
   at: Date,
   owner?: string,
 ): Promise<string> {
-  for (let attempt = 1; attempt <= MOST; attempt++) {
-    const id = pointId(at, kind, attempt)
+  for (let attempt = 1; attempt <= MAX_IDS_PER_SECOND; attempt++) {
+    const id = formatPointId(at, kind, attempt)
     const key = reservationKey(source, id)
     const mark = Buffer.from(
       JSON.stringify({
@@ -32,29 +32,29 @@ export async function reserveId(
       }),
     )
     if ((await store.put(key, mark, { ifAbsent: true })) === 'exists') {
-      if (owner !== undefined && (await ownerOf(store, key)) === owner) return id
+      if (owner !== undefined && (await readReservationOwner(store, key)) === owner) return id
       continue
     }
-    if (!(await isUsed(store, pointPrefix(source, id), key))) return id
+    if (!(await isIdInUse(store, pointPrefix(source, id), key))) return id
     await store.delete(key)
   }
-  throw new HoldfastError('BUSY', `Cannot name the recovery point: ${MOST} others of ${source} began in the same second`, {
+  throw new HoldfastError('BUSY', `Cannot name the recovery point: ${MAX_IDS_PER_SECOND} others of ${source} began in the same second`, {
     object: source,
     next: 'start it again',
   })
 }
 
 /** Returns true if other objects exist under the ID. Published and partly deleted recovery points have no reservation. */
-async function isUsed(store: CatalogContext['store'], prefix: string, reservation: string): Promise<boolean> {
+async function isIdInUse(store: CatalogContext['store'], prefix: string, reservation: string): Promise<boolean> {
   for await (const { key } of store.list(prefix)) if (key !== reservation) return true
   return false
 }
 
-async function ownerOf(store: CatalogContext['store'], key: string): Promise<unknown> {
+async function readReservationOwner(store: CatalogContext['store'], key: string): Promise<unknown> {
   try {
-    return (JSON.parse(String(await readAll(store, key))) as { owner?: unknown }).owner
+    return (JSON.parse(String(await readObject(store, key))) as { owner?: unknown }).owner
   } catch (error) {
-    if (isGone(error)) return undefined
+    if (isNotFoundError(error)) return undefined
     throw error
   }
 }

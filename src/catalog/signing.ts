@@ -27,7 +27,7 @@ export interface Verifier {
 }
 
 /** The DER prefix of the 32 raw key bytes in an Ed25519 SubjectPublicKeyInfo. */
-const SPKI = Buffer.from('302a300506032b6570032100', 'hex')
+const SPKI_PREFIX = Buffer.from('302a300506032b6570032100', 'hex')
 
 /**
  * Creates a signer. `file` is used only in error messages.
@@ -35,7 +35,7 @@ const SPKI = Buffer.from('302a300506032b6570032100', 'hex')
  * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
  */
 export function createSigner({ keyId, privateKeyPem, file }: { keyId: string; privateKeyPem: string; file?: string }): Signer {
-  const key = privateKeyOf(privateKeyPem, { keyId, file })
+  const key = parsePrivateKey(privateKeyPem, { keyId, file })
   return {
     keyId,
     sign(record) {
@@ -53,20 +53,21 @@ export function createSigner({ keyId, privateKeyPem, file }: { keyId: string; pr
  * @throws CONFIG_INVALID if a key has the wrong length.
  */
 export function createVerifier(publicKeys: Record<string, string>): Verifier {
-  const keys = new Map(Object.entries(publicKeys).map(([keyId, raw]) => [keyId, publicKeyOf(keyId, raw)]))
+  const keys = new Map(Object.entries(publicKeys).map(([keyId, raw]) => [keyId, parsePublicKey(keyId, raw)]))
   return {
     trusts: (keyId) => keys.has(keyId),
     verify(record, object) {
       const signature = signatureSchema.safeParse((record as { signature?: unknown }).signature)
-      if (!signature.success) throw invalid(object, 'it has no signature')
+      if (!signature.success) throw invalidSignatureError(object, 'it has no signature')
       const { keyId, value } = signature.data
       const key = keys.get(keyId)
-      if (!key) throw invalid(object, `it is signed with the key "${keyId}", which is not among the public keys that were given`)
+      if (!key)
+        throw invalidSignatureError(object, `it is signed with the key "${keyId}", which is not among the public keys that were given`)
       const unsigned = withoutSignature(record)
       const isSigned = (bytes: Buffer) => verifyBytes(null, bytes, key, Buffer.from(value, 'base64'))
       // Fast path: a record parsed from canonical JSON is already in canonical order, and canonicalizing it again takes 20 times as long.
       if (!isSigned(Buffer.from(JSON.stringify(unsigned))) && !isSigned(canonicalBytes(unsigned)))
-        throw invalid(object, `it was changed after it was signed with the key "${keyId}", or another key signed it`)
+        throw invalidSignatureError(object, `it was changed after it was signed with the key "${keyId}", or another key signed it`)
       return keyId
     },
   }
@@ -75,7 +76,7 @@ export function createVerifier(publicKeys: Record<string, string>): Verifier {
 /** Generates an Ed25519 key pair: a PKCS#8 PEM for the worker's key file, and the raw public key in base64 for the configuration. */
 export function generateSigningKey(): { privateKeyPem: string; publicKey: string } {
   const { privateKey } = generateKeyPairSync('ed25519')
-  return { privateKeyPem: privateKey.export({ type: 'pkcs8', format: 'pem' }).toString(), publicKey: publicKeyFor(privateKey) }
+  return { privateKeyPem: privateKey.export({ type: 'pkcs8', format: 'pem' }).toString(), publicKey: exportPublicKey(privateKey) }
 }
 
 /**
@@ -83,46 +84,46 @@ export function generateSigningKey(): { privateKeyPem: string; publicKey: string
  *
  * @throws CONFIG_INVALID unless the key is an Ed25519 key in PKCS#8 PEM format.
  */
-export function publicKeyOfPem(privateKeyPem: string, named: Named): string {
-  return publicKeyFor(privateKeyOf(privateKeyPem, named))
+export function derivePublicKey(privateKeyPem: string, label: KeyLabel): string {
+  return exportPublicKey(parsePrivateKey(privateKeyPem, label))
 }
 
-function publicKeyFor(privateKey: KeyObject): string {
-  return createPublicKey(privateKey).export({ type: 'spki', format: 'der' }).subarray(SPKI.length).toString('base64')
+function exportPublicKey(privateKey: KeyObject): string {
+  return createPublicKey(privateKey).export({ type: 'spki', format: 'der' }).subarray(SPKI_PREFIX.length).toString('base64')
 }
 
 /** Identifies a key in error messages. */
-interface Named {
+interface KeyLabel {
   keyId: string
   file?: string | undefined
 }
 
-function privateKeyOf(pem: string, { keyId, file }: Named): KeyObject {
+function parsePrivateKey(pem: string, { keyId, file }: KeyLabel): KeyObject {
   const what = `the private signing key "${keyId}"${file === undefined ? '' : ` in ${file}`} is not an ed25519 key in PKCS#8 PEM format`
   const next = 'use the right file, or create a new key: holdfast new-signing-key <file> --id <name>'
   try {
     const key = createPrivateKey(pem)
     if (key.asymmetricKeyType === 'ed25519') return key
   } catch (error) {
-    throw unusable(keyId, `${what}: ${messageOf(error)}`, next)
+    throw unusableKeyError(keyId, `${what}: ${messageOf(error)}`, next)
   }
-  throw unusable(keyId, `${what}: it has another type`, next)
+  throw unusableKeyError(keyId, `${what}: it has another type`, next)
 }
 
-function publicKeyOf(keyId: string, raw: string): KeyObject {
+function parsePublicKey(keyId: string, raw: string): KeyObject {
   const bytes = Buffer.from(raw, 'base64')
   if (bytes.length !== 32) {
     const message = `the public signing key "${keyId}" is not an ed25519 key in base64: it has ${bytes.length} bytes instead of 32`
-    throw unusable(keyId, message, 'copy it from signing.publicKeys of the worker that signs: 44 characters, the last of them "="')
+    throw unusableKeyError(keyId, message, 'copy it from signing.publicKeys of the worker that signs: 44 characters, the last of them "="')
   }
-  return createPublicKey({ key: Buffer.concat([SPKI, bytes]), format: 'der', type: 'spki' })
+  return createPublicKey({ key: Buffer.concat([SPKI_PREFIX, bytes]), format: 'der', type: 'spki' })
 }
 
-function unusable(keyId: string, message: string, next: string): HoldfastError {
+function unusableKeyError(keyId: string, message: string, next: string): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', message, { object: keyId, next })
 }
 
-function invalid(object: string, why: string): HoldfastError {
+function invalidSignatureError(object: string, why: string): HoldfastError {
   return new HoldfastError('SIGNATURE_INVALID', `Cannot trust ${object}: ${why}`, { object })
 }
 

@@ -5,11 +5,11 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../core/errors.ts'
 import type { Manifest } from '../core/records.ts'
-import type { Captured } from '../drivers/driver.ts'
-import { readAll, type Store } from '../storage/store.ts'
+import type { BackupOutput } from '../drivers/driver.ts'
+import { readObject, type Store } from '../storage/store.ts'
 
 /** A driver's backup result. It waits in the repository until publication, so that the workflow history carries only a reference to it. */
-export type Staged = Captured & {
+export type StagedBackup = BackupOutput & {
   versions: Record<string, string>
   startedAt: string
   /** Set only for imported backups. Other backups complete at the time of publication. */
@@ -20,9 +20,13 @@ export type Staged = Captured & {
 export const stagedKey = (source: string, id: string, attempt: number): string => `holdfast/v1/${source}/${id}/capture.${attempt}.json`
 
 /** Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result is never signed. */
-export async function stage(store: Store, place: { source: string; id: string; attempt: number }, captured: Staged): Promise<string> {
+export async function writeStagedBackup(
+  store: Store,
+  ref: { source: string; id: string; attempt: number },
+  captured: StagedBackup,
+): Promise<string> {
   const bytes = Buffer.from(JSON.stringify(captured))
-  await store.put(stagedKey(place.source, place.id, place.attempt), bytes, { ifAbsent: false })
+  await store.put(stagedKey(ref.source, ref.id, ref.attempt), bytes, { ifAbsent: false })
   return blake3(bytes).toString('hex')
 }
 
@@ -32,18 +36,21 @@ export async function stage(store: Store, place: { source: string; id: string; a
  * @throws NOT_FOUND if the attempt did not finish or its result was deleted.
  * @throws INTEGRITY if the content does not match the digest.
  */
-export async function readStaged(store: Store, place: { source: string; id: string; attempt: number; digest: string }): Promise<Staged> {
-  const key = stagedKey(place.source, place.id, place.attempt)
+export async function readStagedBackup(
+  store: Store,
+  ref: { source: string; id: string; attempt: number; digest: string },
+): Promise<StagedBackup> {
+  const key = stagedKey(ref.source, ref.id, ref.attempt)
   if (!(await store.head(key)))
-    throw new HoldfastError('NOT_FOUND', `Cannot publish ${place.id}: what was captured is no longer in the repository`, {
+    throw new HoldfastError('NOT_FOUND', `Cannot publish ${ref.id}: what was captured is no longer in the repository`, {
       object: key,
       next: 'start the backup again',
     })
-  const bytes = await readAll(store, key)
-  if (blake3(bytes).toString('hex') !== place.digest)
+  const bytes = await readObject(store, key)
+  if (blake3(bytes).toString('hex') !== ref.digest)
     throw new HoldfastError('INTEGRITY', `${key} was changed after it was captured`, {
       object: key,
       next: 'find out who else writes to the repository, then start the backup again',
     })
-  return JSON.parse(bytes.toString()) as Staged
+  return JSON.parse(bytes.toString()) as StagedBackup
 }

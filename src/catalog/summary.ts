@@ -1,12 +1,12 @@
 /** What a listing shows of a point, from its records. */
-import { clears, depthOf, type Verdict } from '../core/proofs.ts'
-import type { Hold, Manifest, PointSummary, Proof } from '../core/records.ts'
+import { clearsFailure, getDepthRank, type VerificationOutcome } from '../core/proofs.ts'
+import type { Hold, Manifest, PointSummary, VerificationRecord } from '../core/records.ts'
 
 /** Returns true if a person has put the recovery point on hold. `holds` are its records, oldest first. */
 export const hasManualHold = (holds: readonly Hold[]): boolean => holds.findLast(({ acceptsShrink }) => !acceptsShrink)?.held ?? false
 
 /** Builds the listing entry of a recovery point. `proofs` and `holds` must be sorted oldest first. */
-export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): PointSummary {
+export function summarizePoint(manifest: Manifest, proofs: VerificationRecord[], holds: Hold[]): PointSummary {
   const {
     source,
     id,
@@ -23,7 +23,7 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
     parents,
     reference,
   } = manifest
-  const proof = verdict(proofs)
+  const proof = combineVerifications(proofs)
   const { counts, shrink } = manifest
   const shrinkAcceptedUpTo = holds.some(({ acceptsShrink }) => acceptsShrink) ? createdAt : manifest.shrinkAcceptedUpTo
   const { omissions = [] } = manifest
@@ -62,22 +62,22 @@ export function summarise(manifest: Manifest, proofs: Proof[], holds: Hold[]): P
  * A failure counts until a later verification passes at the same or a greater depth. If failures remain, the result has their greatest
  * depth and newest time. Otherwise, it is the deepest pass since the last failure.
  */
-function verdict(proofs: Proof[]): PointSummary['proof'] {
+function combineVerifications(proofs: VerificationRecord[]): PointSummary['proof'] {
   const all = proofs
     .filter(({ assertions }) => assertions.length > 0)
     .map(({ depth, completedAt, ok }) => ({ depth, at: completedAt, ok }))
-    .sort(byTime)
-  const standing = all.filter((one) => !one.ok && !all.some((later) => clears(later, one)))
-  const newest = standing.at(-1)
-  if (newest) return { ...deepestOf(standing), at: newest.at }
+    .sort(compareByTime)
+  const unresolved = all.filter((one) => !one.ok && !all.some((later) => clearsFailure(later, one)))
+  const newest = unresolved.at(-1)
+  if (newest) return { ...selectDeepest(unresolved), at: newest.at }
   const passed = all.slice(all.findLastIndex(({ ok }) => !ok) + 1)
-  return passed.length > 0 ? deepestOf(passed) : undefined
+  return passed.length > 0 ? selectDeepest(passed) : undefined
 }
 
-function deepestOf(verdicts: Verdict[]): Verdict {
-  return verdicts.reduce((best, one) => (depthOf(one) >= depthOf(best) ? one : best))
+function selectDeepest(verdicts: VerificationOutcome[]): VerificationOutcome {
+  return verdicts.reduce((best, one) => (getDepthRank(one) >= getDepthRank(best) ? one : best))
 }
 
-function byTime(a: Verdict, b: Verdict): number {
+function compareByTime(a: VerificationOutcome, b: VerificationOutcome): number {
   return Date.parse(a.at) - Date.parse(b.at)
 }

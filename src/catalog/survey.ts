@@ -1,35 +1,35 @@
 /** Lists and summarizes recovery points from one store listing, using the index to avoid reading unchanged records. */
-import { isUnsound } from '../core/errors.ts'
+import { isIntegrityError } from '../core/errors.ts'
 import type { PointSummary } from '../core/records.ts'
 import { findShrinkHold } from '../core/shrink.ts'
-import type { ObjectInfo, Reader } from '../storage/store.ts'
-import { digestOf } from './canonical.ts'
+import type { ObjectInfo, StoreReader } from '../storage/store.ts'
+import { blake3Hex } from './canonical.ts'
 import { mapConcurrently } from './concurrent.ts'
-import { type Generation, type IndexEntry, type Problem, readGeneration, writeGeneration } from './generations.ts'
-import { parseKey, ROOT, sourcePrefix } from './keys.ts'
+import { type IndexGeneration, type IndexEntry, type CatalogProblem, readGeneration, writeGeneration } from './generations.ts'
+import { parsePointKey, CATALOG_ROOT, sourcePrefix } from './keys.ts'
 import { readManifest } from './manifests.ts'
-import { readHold, readProof } from './notes.ts'
-import { type CatalogContext, isGone, misplaced, writeIfPossible } from './records.ts'
-import { summarise } from './summary.ts'
+import { readHold, readVerification } from './notes.ts'
+import { type CatalogContext, isNotFoundError, misplacedRecordError, writeIfPossible } from './records.ts'
+import { summarizePoint } from './summary.ts'
 
 /** The recovery points of a repository, and the invalid records found while listing them. */
-export interface Survey {
+export interface CatalogListing {
   /** Recovery points with a valid manifest, sorted by source and then oldest first. */
   points: PointSummary[]
   /** Altered, forged or misplaced records. Callers must report them. */
-  problems: Problem[]
+  problems: CatalogProblem[]
 }
 
 /** An optional in-memory cache for processes that list repeatedly. With it, a listing reads only the records that have changed. */
-export interface Seen {
-  generation?: Generation
+export interface ListingCache {
+  generation?: IndexGeneration
   /** Recovery points that are not in the index, by `<source>/<id>`. */
-  points: ReadonlyMap<string, Read>
+  points: ReadonlyMap<string, PointReadResult>
 }
 /** Creates an empty cache to pass to successive `Catalog.survey` calls. */
-export const createSeen = (): Seen => ({ points: new Map() })
+export const createListingCache = (): ListingCache => ({ points: new Map() })
 
-interface Found {
+interface ListedPoint {
   source: string
   id: string
   name: string
@@ -39,76 +39,85 @@ interface Found {
   /** Storage classes of the artifacts. The empty string stands for the default class. */
   classes: Set<string>
 }
-interface Read {
+interface PointReadResult {
   name: string
   fingerprint: string
   entry?: IndexEntry
-  problems: Problem[]
+  problems: CatalogProblem[]
 }
 
 /** A new index generation is written if more than this many entries are missing or outdated. */
-const UNCOVERED = 16
+const MAX_INDEX_DRIFT = 16
 
 /** Lists the recovery points of one source, or of all sources. Also updates the index if the context has a signer. */
-export async function survey(context: CatalogContext, source?: string, seen: Seen = createSeen()): Promise<Survey> {
-  const generation = await readGeneration(context, seen.generation)
-  const known = new Map(generation.entries.map((entry) => [nameOf(entry.summary), entry]))
+export async function listCatalog(
+  context: CatalogContext,
+  source?: string,
+  cache: ListingCache = createListingCache(),
+): Promise<CatalogListing> {
+  const generation = await readGeneration(context, cache.generation)
+  const known = new Map(generation.entries.map((entry) => [formatPointName(entry.summary), entry]))
   const found = await findPoints(context.store, source)
   const before: IndexEntry[] = []
-  const others: { point: Found; fingerprint: string }[] = []
+  const others: { point: ListedPoint; fingerprint: string }[] = []
   for (const point of found) {
     const entry = known.get(point.name)
-    const fingerprint = fingerprintOf(point)
+    const fingerprint = fingerprintPoint(point)
     // Ignore a cached summary if one of its signing keys is no longer trusted, even if the index itself is valid.
     if (entry?.fingerprint === fingerprint && entry.summary.signers?.every((keyId) => context.verifier.trusts(keyId))) before.push(entry)
     else others.push({ point, fingerprint })
   }
   const read = await mapConcurrently(others, async ({ point, fingerprint }) => {
-    const last = seen.points.get(point.name)
+    const last = cache.points.get(point.name)
     return last?.fingerprint === fingerprint ? last : readPoint(context, point, fingerprint)
   })
-  seen.generation = (await keepIndex(context, { generation, source, before, read })) ?? generation
-  seen.points = new Map(read.map((one) => [one.name, one]))
+  cache.generation = (await updateIndex(context, { generation, source, before, read })) ?? generation
+  cache.points = new Map(read.map((one) => [one.name, one]))
 
   const classes = new Map(found.map((point) => [point.name, point.classes]))
   return {
-    points: sorted([...before, ...read.flatMap(({ entry }) => entry ?? [])]).map((point) => inClasses(point, classes.get(nameOf(point)))),
+    points: toSortedSummaries([...before, ...read.flatMap(({ entry }) => entry ?? [])]).map((point) =>
+      withStorageClasses(point, classes.get(formatPointName(point))),
+    ),
     problems: [...generation.problems, ...read.flatMap(({ problems }) => problems)],
   }
 }
 
-interface Looked {
-  generation: Generation
+interface IndexUpdate {
+  generation: IndexGeneration
   source: string | undefined
   /** Entries of the current generation that are still valid. */
   before: IndexEntry[]
-  read: Read[]
+  read: PointReadResult[]
 }
 
 /** Writes a new index generation if too many entries of the current one are missing or outdated. */
-async function keepIndex(context: CatalogContext, { generation, source, before, read }: Looked): Promise<Generation | undefined> {
+async function updateIndex(
+  context: CatalogContext,
+  { generation, source, before, read }: IndexUpdate,
+): Promise<IndexGeneration | undefined> {
   const others = source === undefined ? [] : generation.entries.filter(({ summary }) => summary.source !== source)
-  const clean = indexable(read)
+  const clean = selectIndexableEntries(read)
   const gone = generation.entries.length - others.length - before.length
-  if (!context.signer || clean.length + gone <= UNCOVERED) return undefined
+  if (!context.signer || clean.length + gone <= MAX_INDEX_DRIFT) return undefined
   // The index is only a cache: the listing is complete without it.
   return (await writeIfPossible(() => writeGeneration(context, generation.number + 1, [...others, ...before, ...clean]))).written
 }
 
 /** Lists all recovery points without using the index, and writes the result as a new generation. */
-export async function rebuildIndex(context: CatalogContext): Promise<Survey> {
+export async function rebuildIndex(context: CatalogContext): Promise<CatalogListing> {
   const { number } = await readGeneration(context)
-  const read = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point, fingerprintOf(point)))
-  await writeGeneration(context, number + 1, indexable(read))
-  return { points: sorted(read.flatMap(({ entry }) => entry ?? [])), problems: read.flatMap(({ problems }) => problems) }
+  const read = await mapConcurrently(await findPoints(context.store), (point) => readPoint(context, point, fingerprintPoint(point)))
+  await writeGeneration(context, number + 1, selectIndexableEntries(read))
+  return { points: toSortedSummaries(read.flatMap(({ entry }) => entry ?? [])), problems: read.flatMap(({ problems }) => problems) }
 }
 
-async function findPoints(store: Reader, source?: string): Promise<Found[]> {
-  const folders = new Map<string, Omit<Found, 'manifest'> & { manifest?: ObjectInfo }>()
-  for await (const info of store.list(source === undefined ? ROOT : sourcePrefix(source))) {
-    const place = parseKey(info.key)
+async function findPoints(store: StoreReader, source?: string): Promise<ListedPoint[]> {
+  const folders = new Map<string, Omit<ListedPoint, 'manifest'> & { manifest?: ObjectInfo }>()
+  for await (const info of store.list(source === undefined ? CATALOG_ROOT : sourcePrefix(source))) {
+    const place = parsePointKey(info.key)
     if (!place) continue
-    const name = nameOf(place)
+    const name = formatPointName(place)
     const folder = folders.get(name) ?? { source: place.source, id: place.id, name, proofs: [], holds: [], classes: new Set<string>() }
     folders.set(name, folder)
     if (place.kind === 'data') folder.classes.add(info.storageClass ?? '')
@@ -116,22 +125,22 @@ async function findPoints(store: Reader, source?: string): Promise<Found[]> {
     if (place.kind === 'proof') folder.proofs.push(info)
     if (place.kind === 'hold') folder.holds.push(info)
   }
-  return [...folders.values()].filter((folder): folder is Found => folder.manifest !== undefined)
+  return [...folders.values()].filter((folder): folder is ListedPoint => folder.manifest !== undefined)
 }
 
 /**
  * Reads the records of a recovery point and reports invalid ones. An invalid manifest yields no entry; an invalid verification or hold is
  * ignored.
  */
-async function readPoint(context: CatalogContext, found: Found, fingerprint: string): Promise<Read> {
+async function readPoint(context: CatalogContext, found: ListedPoint, fingerprint: string): Promise<PointReadResult> {
   const { source, id, name } = found
-  const problems: Problem[] = []
+  const problems: CatalogProblem[] = []
   const trusted = async <T>(key: string, read: () => Promise<T>): Promise<T[]> => {
     try {
       return [await read()]
     } catch (error) {
-      if (isGone(error)) return []
-      if (!isUnsound(error)) throw error
+      if (isNotFoundError(error)) return []
+      if (!isIntegrityError(error)) throw error
       problems.push({ key, code: error.code, message: error.message })
       return []
     }
@@ -140,30 +149,30 @@ async function readPoint(context: CatalogContext, found: Found, fingerprint: str
   if (!published) return { name, fingerprint, problems }
   const proofs = await mapConcurrently(found.proofs, ({ key }) =>
     trusted(key, async () => {
-      const proof = await readProof(context, source, id, key)
-      if (proof.manifestDigest !== published.digest) throw misplaced(key, 'it belongs to another manifest')
+      const proof = await readVerification(context, source, id, key)
+      if (proof.manifestDigest !== published.digest) throw misplacedRecordError(key, 'it belongs to another manifest')
       return proof
     }),
   )
   const holds = await mapConcurrently(found.holds, ({ key }) => trusted(key, () => readHold(context, source, id, key)))
-  return { name, fingerprint, problems, entry: { fingerprint, summary: summarise(published.manifest, proofs.flat(), holds.flat()) } }
+  return { name, fingerprint, problems, entry: { fingerprint, summary: summarizePoint(published.manifest, proofs.flat(), holds.flat()) } }
 }
 
 /** Returns the entries that had no problems. The others stay out of the index so that every listing reports them again. */
-function indexable(read: Read[]): IndexEntry[] {
+function selectIndexableEntries(read: PointReadResult[]): IndexEntry[] {
   return read.flatMap(({ entry, problems }) => (entry && problems.length === 0 ? [entry] : []))
 }
 
 /** Increment this whenever `summarizePoint` changes its output. That invalidates the summaries in existing indexes. */
-const RULES = 4
+const SUMMARY_VERSION = 4
 
-function fingerprintOf({ manifest, proofs, holds }: Found): string {
+function fingerprintPoint({ manifest, proofs, holds }: ListedPoint): string {
   const lines = [manifest, ...proofs, ...holds].map(({ key, size, modified }) => `${key} ${size} ${modified.getTime()}`)
-  return digestOf(Buffer.from([...lines, `rules ${RULES}`].join('\n'))).slice(0, 32)
+  return blake3Hex(Buffer.from([...lines, `rules ${SUMMARY_VERSION}`].join('\n'))).slice(0, 32)
 }
 
-function sorted(entries: IndexEntry[]): PointSummary[] {
-  return markShrinkHolds(entries.map(({ summary }) => summary)).sort((a, b) => (nameOf(a) < nameOf(b) ? -1 : 1))
+function toSortedSummaries(entries: IndexEntry[]): PointSummary[] {
+  return markShrinkHolds(entries.map(({ summary }) => summary)).sort((a, b) => (formatPointName(a) < formatPointName(b) ? -1 : 1))
 }
 
 /** The hold of the shrink guard depends on other recovery points, so it is not stored in the index. */
@@ -172,11 +181,11 @@ function markShrinkHolds(points: PointSummary[]): PointSummary[] {
   return points.map((point) => (held.has(point) ? { ...point, held: true } : point))
 }
 
-function inClasses(point: PointSummary, classes: ReadonlySet<string> = new Set()): PointSummary {
+function withStorageClasses(point: PointSummary, classes: ReadonlySet<string> = new Set()): PointSummary {
   if (![...classes].some(Boolean)) return point
   return { ...point, storageClasses: [...classes].map((one) => one || 'STANDARD').sort() }
 }
 
-function nameOf({ source, id }: { source: string; id: string }): string {
+function formatPointName({ source, id }: { source: string; id: string }): string {
   return `${source}/${id}`
 }

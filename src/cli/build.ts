@@ -3,17 +3,17 @@
  * its imports light.
  */
 import { Command, CommanderError } from 'commander'
-import { DEFAULT_FILE } from '../config/load.ts'
+import { DEFAULT_CONFIG_FILE } from '../config/load.ts'
 import { EXIT, HoldfastError } from '../core/errors.ts'
 import { VERSION } from '../core/version.ts'
-import type { CommandContext, GlobalOptions, Wiring } from './context.ts'
+import type { CommandContext, GlobalOptions, CliWiring } from './context.ts'
 import { createOutput, type Streams } from './output.ts'
-import { type Failure, failureOfError, plainFailure } from '../runs/plain-failure.ts'
-import { commandOf, troubleFrom } from './words.ts'
+import { type Failure, failureFromHoldfastError, createFailure } from '../runs/plain-failure.ts'
+import { findCommandName, getExitCodeOffset } from './words.ts'
 
 /** Wraps a handler as a Commander action. The handler receives the context as its first argument and may return an exit code. */
-export type Action = <A extends unknown[]>(
-  act: (context: CommandContext, ...args: A) => Promise<number> | Promise<void>,
+export type ActionWrapper = <A extends unknown[]>(
+  handler: (context: CommandContext, ...args: A) => Promise<number> | Promise<void>,
 ) => (...args: A) => Promise<void>
 
 /** The description of each exit code. Scripts rely on these codes. */
@@ -39,18 +39,18 @@ export interface Program {
 }
 
 /** Registers a group of related commands. */
-export type Family = (program: Command, action: Action) => void
+export type CommandGroup = (program: Command, action: ActionWrapper) => void
 
 /** Creates a program from command groups. The keys of `groups` are the headings in the help text. */
-export function buildProgram(families: Readonly<Record<string, Family>>, wiring: Wiring, streams?: Streams): Program {
+export function buildProgram(groups: Readonly<Record<string, CommandGroup>>, wiring: CliWiring, streams?: Streams): Program {
   let exitCode: number = EXIT.ok
   const program = new Command('holdfast')
-  const action: Action =
-    (act) =>
+  const action: ActionWrapper =
+    (handler) =>
     async (...args) => {
       const options = program.opts<GlobalOptions>()
       const context: CommandContext = { wiring, options, output: createOutput(options.json, streams) }
-      exitCode = (await act(context, ...args)) || (context.lacking ? EXIT.degraded : EXIT.ok)
+      exitCode = (await handler(context, ...args)) || (context.lacking ? EXIT.degraded : EXIT.ok)
     }
   program
     .description('Backup and disaster recovery as Temporal workflows.')
@@ -58,13 +58,14 @@ export function buildProgram(families: Readonly<Record<string, Family>>, wiring:
     .option('-c, --config <file>', 'use this configuration; HOLDFAST_CONFIG or holdfast.yaml by default')
     .option('--json', 'print one JSON document on stdout; errors as one on stderr', false)
     .hook('preAction', () => {
-      if (!program.opts<Partial<GlobalOptions>>().config) program.setOptionValue('config', process.env['HOLDFAST_CONFIG'] || DEFAULT_FILE)
+      if (!program.opts<Partial<GlobalOptions>>().config)
+        program.setOptionValue('config', process.env['HOLDFAST_CONFIG'] || DEFAULT_CONFIG_FILE)
     })
     .addHelpText('afterAll', `\nExit codes:\n${exitLines.join('\n')}`)
     .configureOutput({ writeErr: () => {}, writeOut: (text) => void (streams?.out ?? process.stdout).write(text) })
     .exitOverride()
     .showHelpAfterError(false)
-  for (const [heading, add] of Object.entries(families)) add(program.commandsGroup(heading), action)
+  for (const [heading, add] of Object.entries(groups)) add(program.commandsGroup(heading), action)
   return {
     command: program,
     async run(args) {
@@ -73,33 +74,36 @@ export function buildProgram(families: Readonly<Record<string, Family>>, wiring:
         await program.parseAsync(args, { from: 'user' })
         return exitCode
       } catch (error) {
-        return fail(error, createOutput(args.includes('--json'), streams), { program, troubleFrom: troubleFrom(commandOf(args)) })
+        return reportFailure(error, createOutput(args.includes('--json'), streams), {
+          program,
+          troubleFrom: getExitCodeOffset(findCommandName(args)),
+        })
       }
     },
   }
 }
 
-interface Failing {
+interface FailureContext {
   program: Command
   troubleFrom: number
 }
 
-async function fail(error: unknown, output: CommandContext['output'], failing: Failing): Promise<number> {
+async function reportFailure(error: unknown, output: CommandContext['output'], failureContext: FailureContext): Promise<number> {
   if (error instanceof CommanderError && error.exitCode === 0) return EXIT.ok
-  const failure = await failureOfCommand(error, output, failing.program)
+  const failure = await classifyCommandError(error, output, failureContext.program)
   if (typeof failure === 'number') return failure
-  const exitCode = failing.troubleFrom + failure.exitCode
+  const exitCode = failureContext.troubleFrom + failure.exitCode
   output.failure({ ...failure, exitCode })
   return exitCode
 }
 
 /** Converts an error to a `Failure`. If the user only detached from a run, prints how to resume watching and returns the exit code. */
-async function failureOfCommand(error: unknown, output: CommandContext['output'], program: Command): Promise<Failure | number> {
+async function classifyCommandError(error: unknown, output: CommandContext['output'], program: Command): Promise<Failure | number> {
   if (error instanceof CommanderError) {
     const message = error.code === 'commander.help' ? 'a command is missing' : error.message.replace(/^error: /, '')
-    return plainFailure('INPUT_INVALID', message, { next: `${helpFor(program)} --help` })
+    return createFailure('INPUT_INVALID', message, { next: `${helpCommandFor(program)} --help` })
   }
-  if (error instanceof HoldfastError) return failureOfError(error)
+  if (error instanceof HoldfastError) return failureFromHoldfastError(error)
   // Imported lazily, because loading the Temporal client takes longer than most commands run.
   const [{ Detached }, { failureOf }] = await Promise.all([import('./follow.ts'), import('../runs/failure.ts')])
   if (!(error instanceof Detached)) return failureOf(error)
@@ -109,7 +113,7 @@ async function failureOfCommand(error: unknown, output: CommandContext['output']
 }
 
 /** Returns the command whose `--help` to suggest. */
-function helpFor(program: Command): string {
+function helpCommandFor(program: Command): string {
   const [name] = program.args
   return program.commands.some((command) => command.name() === name) ? `holdfast ${name}` : 'holdfast'
 }

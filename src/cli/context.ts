@@ -8,7 +8,7 @@ import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { SourceDriver } from '../drivers/driver.ts'
 import type { Store } from '../storage/store.ts'
-import type { Output } from './output.ts'
+import type { CommandOutput } from './output.ts'
 
 /** Direct access to repositories and drivers, without Temporal. */
 export interface OpenedServices {
@@ -23,7 +23,7 @@ export interface OpenedServices {
 export type OpenServices = (config: Config) => OpenedServices | Promise<OpenedServices>
 
 /** Options of `holdfast worker`. */
-export interface ServeOptions {
+export interface WorkerCommandOptions {
   configFile: string
   roles: string
   onReady(place: { address: string; roles: string }): void
@@ -39,9 +39,9 @@ export interface DevOptions {
 }
 
 /** Implementations that workers/holdfast.ts injects into the CLI. */
-export interface Wiring {
+export interface CliWiring {
   /** Runs a worker until the process is stopped. */
-  serve(options: ServeOptions): Promise<void>
+  serve(options: WorkerCommandOptions): Promise<void>
   /** Runs a Temporal server and a worker with all roles until the process is stopped. */
   dev(options: DevOptions): Promise<void>
   openServices: OpenServices
@@ -54,9 +54,9 @@ export interface GlobalOptions {
 
 /** The first argument of every command handler. */
 export interface CommandContext {
-  wiring: Wiring
+  wiring: CliWiring
   options: GlobalOptions
-  output: Output
+  output: CommandOutput
   /** Set if the run ended as degraded. The command then exits with `EXIT.degraded`. */
   lacking?: boolean
 }
@@ -66,7 +66,7 @@ export interface CommandContext {
  *
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  */
-export async function withClient<T>({ options }: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
+export async function withTemporalClient<T>({ options }: CommandContext, use: (client: Client, config: Config) => Promise<T>): Promise<T> {
   const [config, { connectClient }] = await Promise.all([loadConfig(options.config), import('../temporal/connection.ts')])
   const client = await connectClient(config.temporal)
   try {
@@ -91,14 +91,14 @@ export async function withServices<T>(
 }
 
 /** Parses a repeatable option. Commander's variadic options are not used because they would consume the positional arguments. */
-export const again = (value: string, before: string[] = []): string[] => [...before, value]
+export const collectRepeated = (value: string, previous: string[] = []): string[] => [...previous, value]
 
 /** Returns an option parser that accepts only the given values, so that a typo fails before any server is contacted. */
 export const oneOf =
-  (words: readonly string[]) =>
+  (allowed: readonly string[]) =>
   (value: string): string => {
-    if (words.includes(value)) return value
-    throw new InvalidArgumentError(`one of ${words.join(', ')}`)
+    if (allowed.includes(value)) return value
+    throw new InvalidArgumentError(`one of ${allowed.join(', ')}`)
   }
 
 /**
@@ -106,24 +106,24 @@ export const oneOf =
  *
  * @throws INPUT_INVALID if the text is not a valid port.
  */
-export function portOf(text: string, { next, least = 1 }: { next: string; least?: number }): number {
+export function parsePort(text: string, { next, least = 1 }: { next: string; least?: number }): number {
   const port = Number(text)
   if (Number.isInteger(port) && port >= least && port < 65_536) return port
   throw new HoldfastError('INPUT_INVALID', `"${text}" is not a port`, { object: text, next })
 }
 
 /** The `--detach` option, for commands that start a long run. */
-export const DETACH = ['--detach', 'print the id of the run, and do not wait for it', false] as const
+export const DETACH_OPTION = ['--detach', 'print the id of the run, and do not wait for it', false] as const
 
 /** The `--retrieve` option. Retrieval from an archive storage class costs money, so the user must request it. */
-export const RETRIEVE = ['--retrieve', 'first retrieve data from an archive storage class, which takes hours', false] as const
+export const RETRIEVE_OPTION = ['--retrieve', 'first retrieve data from an archive storage class, which takes hours', false] as const
 
 /** Creates the `--by` option, which names the actor recorded with a run or update. Defaults to the logged-in user. */
 export function byOption(description = 'say who does this; it is recorded'): Option {
-  return new Option('--by <name>', description).default(me(), 'the user logged in')
+  return new Option('--by <name>', description).default(getCurrentUser(), 'the user logged in')
 }
 
-function me(): string {
+function getCurrentUser(): string {
   try {
     // Under sudo, use the invoking user instead of root, because two-person approval compares names.
     return process.env['SUDO_USER'] || process.env['USER'] || userInfo().username

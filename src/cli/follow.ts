@@ -2,11 +2,11 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { type RunView, type StepView, viewQuery } from '../contract/messages.ts'
 import { messageOf } from '../core/errors.ts'
-import { shellWord } from '../core/shell.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import type { CommandContext } from './context.ts'
-import { progressIn, progressText } from '../runs/progress.ts'
+import { readActivityProgress, formatProgress } from '../runs/progress.ts'
 
-const LOOK_MS = 500
+const POLL_INTERVAL_MS = 500
 
 /** Thrown if the user interrupts the display. The run continues. */
 export class Detached extends Error {
@@ -20,7 +20,7 @@ export class Detached extends Error {
   /** Returns the output that tells the user how to watch or stop the run. */
   answer(): { value: object; lines: string[] } {
     const { workflowId } = this
-    const follow = `holdfast follow ${shellWord(workflowId)}`
+    const follow = `holdfast follow ${quoteShellArg(workflowId)}`
     const stop = /^(failover|failback|rebuild-standby)\//.test(workflowId)
       ? `holdfast abort ${workflowId} --reason <text>`
       : `holdfast cancel ${workflowId}`
@@ -37,11 +37,11 @@ export class Detached extends Error {
  * @throws Detached if the process receives SIGINT or SIGTERM first.
  */
 export async function followRun<T>({ output }: CommandContext, handle: WorkflowHandle): Promise<T> {
-  const leaving = awaitInterrupt()
+  const interrupt = listenForInterrupt()
   const stop = new AbortController()
   let ended = false
-  const asking = handle.client.connection.withAbortSignal(stop.signal, () => handle.result() as Promise<T>)
-  const result = asking.finally(() => {
+  const resultRequest = handle.client.connection.withAbortSignal(stop.signal, () => handle.result() as Promise<T>)
+  const result = resultRequest.finally(() => {
     ended = true
   })
   result.catch(() => {})
@@ -50,16 +50,16 @@ export async function followRun<T>({ output }: CommandContext, handle: WorkflowH
     () => undefined,
   )
   try {
-    while (!ended && !leaving.left()) {
-      const view = await Promise.race([look(handle, stop.signal), settled, leaving.promise])
+    while (!ended && !interrupt.left()) {
+      const view = await Promise.race([queryRunView(handle, stop.signal), settled, interrupt.promise])
       if (typeof view === 'string') output.settled(view)
-      else if (view && !ended) show(output, view, await progressOf(handle, output.live))
-      await Promise.race([new Promise((resolve) => setTimeout(resolve, LOOK_MS)), settled, leaving.promise])
+      else if (view && !ended) showProgress(output, view, await fetchProgressText(handle, output.live))
+      await Promise.race([new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS)), settled, interrupt.promise])
     }
     // Show the steps that finished after the last poll.
-    if (ended) showSettled(output, await look(handle, stop.signal))
+    if (ended) showFinishedSteps(output, await queryRunView(handle, stop.signal))
   } finally {
-    leaving.end()
+    interrupt.end()
     // Cancel pending requests, which would otherwise continue after the connection is closed.
     stop.abort()
   }
@@ -67,7 +67,7 @@ export async function followRun<T>({ output }: CommandContext, handle: WorkflowH
   return result
 }
 
-function awaitInterrupt() {
+function listenForInterrupt() {
   let left = false
   let leave = () => {}
   const promise = new Promise<undefined>((resolve) => {
@@ -88,50 +88,52 @@ function awaitInterrupt() {
   }
 }
 
-const NOBODY = 'No worker has taken it yet. To start one: holdfast worker'
+const NO_WORKER_MESSAGE = 'No worker has taken it yet. To start one: holdfast worker'
 /** A running worker answers a query quickly. Without a worker, the server would hold the request for a long time. */
-const ANSWER_MS = 5_000
+const QUERY_TIMEOUT_MS = 5_000
 
 /** Queries the state of a run. Returns a message for the user if no worker answers, and undefined for any other error or an abort. */
-async function look(handle: WorkflowHandle, stop: AbortSignal): Promise<RunView | string | undefined> {
+async function queryRunView(handle: WorkflowHandle, stop: AbortSignal): Promise<RunView | string | undefined> {
   const { connection } = handle.client
   try {
-    return await connection.withAbortSignal(stop, () => connection.withDeadline(Date.now() + ANSWER_MS, () => handle.query(viewQuery)))
+    return await connection.withAbortSignal(stop, () =>
+      connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery)),
+    )
   } catch (error) {
     const { cause } = error as { cause?: unknown }
-    return !stop.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`) ? NOBODY : undefined
+    return !stop.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`) ? NO_WORKER_MESSAGE : undefined
   }
 }
 
 /**
  * Returns the progress of the running activities. If the output is not a terminal, returns only activities that wait behind another run.
  */
-async function progressOf(handle: WorkflowHandle, live: boolean): Promise<string> {
+async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise<string> {
   try {
-    const shown = progressIn(await handle.describe()).filter(({ behind }) => live || behind)
-    return shown.map(progressText).filter(Boolean).join('; ')
+    const shown = readActivityProgress(await handle.describe()).filter(({ behind }) => live || behind)
+    return shown.map(formatProgress).filter(Boolean).join('; ')
   } catch {
     // Progress is optional, so an error must not fail the command.
     return ''
   }
 }
 
-function show(output: CommandContext['output'], view: RunView, progress: string): void {
-  showSettled(output, view)
-  output.progress([progressLine(view), progress].filter(Boolean).join(': '))
+function showProgress(output: CommandContext['output'], view: RunView, progress: string): void {
+  showFinishedSteps(output, view)
+  output.progress([formatRunPhase(view), progress].filter(Boolean).join(': '))
 }
 
-function showSettled(output: CommandContext['output'], view: RunView | string | undefined): void {
+function showFinishedSteps(output: CommandContext['output'], view: RunView | string | undefined): void {
   if (typeof view !== 'object') return
-  for (const step of view.steps) if (!['waiting', 'running'].includes(step.status)) output.settled(stepLine(step))
+  for (const step of view.steps) if (!['waiting', 'running'].includes(step.status)) output.settled(formatStep(step))
 }
 
-export function stepLine({ name, status, seconds, detail }: StepView): string {
+export function formatStep({ name, status, seconds, detail }: StepView): string {
   return `  ${status.padEnd(8)} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? `: ${detail}` : ''}`
 }
 
 /** Formats the current phase of a run, or the approval or event that it waits for. */
-export function progressLine(view: RunView): string {
+export function formatRunPhase(view: RunView): string {
   if (view.awaiting) return `waiting for you: ${view.awaiting.what}: ${view.awaiting.why} (${view.awaiting.can.join(', ')})`
   if (view.phase === 'approval' && view.plan) {
     return `approval: plan ${view.plan.hash}: ${view.plan.text.join('; ')} (${view.plan.approvals.length} of ${view.plan.needed})`

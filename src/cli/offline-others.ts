@@ -1,45 +1,45 @@
 /** What to type after an offline restore of what is no dump. */
 import { join } from 'node:path'
 import type { Manifest } from '../core/records.ts'
-import { shellWord } from '../core/shell.ts'
+import { quoteShellArg } from '../core/shell.ts'
 
 /** The heading of the manual restore section in every driver's README. */
-export const BY_HAND = 'By hand, with Holdfast gone'
+export const MANUAL_RESTORE_HEADING = 'By hand, with Holdfast gone'
 const TAR = "tar --extract --numeric-owner --same-permissions --acls --xattrs --xattrs-include='*'"
 
 /** Returns the commands that extract a backup of the `files` driver. Only root can restore file ownership. */
-function nextOfFiles({ artifacts }: Manifest, into: string): string[] {
+function listExtractCommands({ artifacts }: Manifest, into: string): string[] {
   const found = artifacts.find(({ role }) => role === 'tree')
   if (!found) return []
-  const [file, tree] = [shellWord(join(into, found.part)), shellWord(join(into, 'tree'))]
+  const [file, tree] = [quoteShellArg(join(into, found.part)), quoteShellArg(join(into, 'tree'))]
   const open =
     found['inner'] === 'gpg' ? `gpg --decrypt ${file} | zstd -d | ${TAR} --directory=${tree}` : `${TAR} --directory=${tree} --file=${file}`
   return [`mkdir ${tree}`, open]
 }
 
 /** The restore program is defined in holdfast.yaml, which is not available offline, so the instruction has a placeholder. */
-const nextOfCommand = (_: Manifest, into: string): string[] => [
-  `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${shellWord(join(into, 'data'))}`,
+const listCommandDriverSteps = (_: Manifest, into: string): string[] => [
+  `# Pass the data to the restore command of the source: HOLDFAST_TARGET=scratch HOLDFAST_DIR=<a folder> <program> < ${quoteShellArg(join(into, 'data'))}`,
 ]
 
-const OWN: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
-  files: nextOfFiles,
-  command: nextOfCommand,
-  'postgres-basebackup': nextOfCluster,
+const STEPS_BY_DRIVER: Readonly<Record<string, (manifest: Manifest, into: string) => string[]>> = {
+  files: listExtractCommands,
+  command: listCommandDriverSteps,
+  'postgres-basebackup': listBaseBackupSteps,
 }
 
 /** Returns the manual steps for a recovery point that is not a PostgreSQL dump. Falls back to a reference to the driver's README. */
-export const nextOfOthers = (manifest: Manifest, into: string): string[] =>
-  OWN[manifest.driver]?.(manifest, into) ?? [
-    `# The decrypted files are in ${shellWord(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${BY_HAND}"`,
+export const listManualSteps = (manifest: Manifest, into: string): string[] =>
+  STEPS_BY_DRIVER[manifest.driver]?.(manifest, into) ?? [
+    `# The decrypted files are in ${quoteShellArg(into)}. How to load them: src/drivers/${manifest.driver}/README.md, "${MANUAL_RESTORE_HEADING}"`,
   ]
 
-function nextOfCluster({ artifacts, versions }: Manifest, into: string): string[] {
-  const archives = artifacts.filter(({ role }) => role === 'files').map(({ part }) => shellWord(part))
+function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): string[] {
+  const archives = artifacts.filter(({ role }) => role === 'files').map(({ part }) => quoteShellArg(part))
   const folders = archives.map((_, index) => (archives.length === 1 ? 'cluster' : `backup-${index}`))
   return [
     `# Give the files to the user that runs PostgreSQL. Run these commands as that user, with the programs of PostgreSQL ${versions['postgresql']}`,
-    `cd ${shellWord(into)}`,
+    `cd ${quoteShellArg(into)}`,
     ...archives.map((archive, index) => `mkdir -m 700 ${folders[index]} && tar -x -f ${archive} -C ${folders[index]}`),
     ...(archives.length > 1 ? [`pg_combinebackup --output cluster ${folders.join(' ')}`] : []),
     'mv wal/* cluster/pg_wal/',

@@ -5,19 +5,19 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
-import type { Manifest, Reference } from '../core/records.ts'
+import type { Manifest, EngineBackupReference } from '../core/records.ts'
 import { linkShortPath } from '../drivers/common/short-path.ts'
 import type { ArtifactSource } from '../drivers/driver.ts'
-import { giveTo, makeFolder, postgresUser } from '../drivers/postgres-common/folder.ts'
-import { socketDirOf } from '../drivers/postgres-common/instance.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../drivers/postgres-common/folder.ts'
+import { scratchSocketDir } from '../drivers/postgres-common/instance.ts'
 import { installGuard } from '../drivers/postgres-physical/install-guard.ts'
 import { createPgbackrest } from '../drivers/postgres-physical/pgbackrest.ts'
-import { configFromReference } from '../drivers/postgres-physical/pgbackrest-config.ts'
-import { writeSettings } from '../drivers/postgres-physical/quarantine.ts'
-import type { IntoFolder } from './offline-logical.ts'
-import { completeConfiguration, PORT, startCommands } from './offline-start.ts'
+import { writeRestoreConfig } from '../drivers/postgres-physical/pgbackrest-config.ts'
+import { writeAutoConf } from '../drivers/postgres-physical/quarantine.ts'
+import type { OfflineTarget } from './offline-logical.ts'
+import { completeConfiguration, PORT, listStartCommands } from './offline-start.ts'
 
-export interface Physical extends IntoFolder {
+export interface OfflineClusterOptions extends OfflineTarget {
   signal: AbortSignal
   /** pgBackRest options that override those in the manifest. */
   settings: Record<string, string>
@@ -27,19 +27,19 @@ export interface Physical extends IntoFolder {
 export async function restoreCluster(
   manifest: Manifest,
   source: ArtifactSource,
-  on: Physical,
+  options: OfflineClusterOptions,
 ): Promise<{ files: string[]; next: string[] }> {
-  const reference = manifest.reference as Reference
-  const { into, signal, onProgress } = on
+  const reference = manifest.reference as EngineBackupReference
+  const { into, signal, onProgress } = options
   const [dataDir, workDir] = [join(into, 'data'), join(into, 'engine')]
-  const user = postgresUser(undefined)
-  if (user) await giveTo(user, into)
-  for (const folder of [workDir, join(workDir, 'tablespaces')]) await makeFolder(folder)
-  const configFile = await configFromReference({
+  const user = resolvePostgresUser(undefined)
+  if (user) await changeOwner(user, into)
+  for (const folder of [workDir, join(workDir, 'tablespaces')]) await makePostgresFolder(folder)
+  const configFile = await writeRestoreConfig({
     reference,
     dir: workDir,
-    settings: { ...fromEnvironment(reference), ...on.settings },
-    ...(await passphraseOf(manifest, source)),
+    settings: { ...readS3SettingsFromEnv(reference), ...options.settings },
+    ...(await readPassphrase(manifest, source)),
   })
   const engine = createPgbackrest({ configFile, stanza: reference.stanza })
   if ((await engine.manifestDigest(reference.label)) !== reference.manifestDigest) {
@@ -49,7 +49,7 @@ export async function restoreCluster(
   }
   await engine.restore({ label: reference.label, dataDir, workDir, signal, onProgress })
   await mkdir(join(into, 'socket'), { mode: 0o755 })
-  if (user) await giveTo(user, join(into, 'socket'))
+  if (user) await changeOwner(user, join(into, 'socket'))
   const guard = await installGuard({ dataDir, workDir })
   const settings = {
     ...(await completeConfiguration({ dataDir, user })),
@@ -57,18 +57,18 @@ export async function restoreCluster(
     recovery_target_timeline: 'latest',
     // The restored cluster must never write to the original stanza.
     archive_mode: 'off',
-    ...ALONE,
-    unix_socket_directories: socketDirOf(into),
+    ...ISOLATION_SETTINGS,
+    unix_socket_directories: scratchSocketDir(into),
     listen_addresses: '',
     port: PORT,
   }
-  await writeSettings(dataDir, settings, undefined)
+  await writeAutoConf(dataDir, settings, undefined)
   await linkShortPath(into)
-  return { files: [dataDir, configFile], next: await startCommands({ dataDir, into, user }) }
+  return { files: [dataDir, configFile], next: await listStartCommands({ dataDir, into, user }) }
 }
 
 /** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
-const ALONE = {
+const ISOLATION_SETTINGS = {
   logging_collector: 'off',
   log_destination: 'stderr',
   external_pid_file: '',
@@ -77,7 +77,7 @@ const ALONE = {
 }
 
 /** Maps the standard AWS environment variables to pgBackRest options for an S3 repository. */
-function fromEnvironment(reference: Reference): Record<string, string> {
+function readS3SettingsFromEnv(reference: EngineBackupReference): Record<string, string> {
   const repository = (reference['repository'] ?? {}) as Record<string, string>
   if (repository['repo1-type'] !== 's3') return {}
   const { AWS_ACCESS_KEY_ID: key, AWS_SECRET_ACCESS_KEY: secret, AWS_SESSION_TOKEN: token, AWS_CA_BUNDLE: ca } = process.env
@@ -90,7 +90,7 @@ function fromEnvironment(reference: Reference): Record<string, string> {
 }
 
 /** Reads the repository passphrase into memory. It is written only to the pgBackRest configuration, which other users cannot read. */
-async function passphraseOf(manifest: Manifest, source: ArtifactSource): Promise<{ passphrase?: string }> {
+async function readPassphrase(manifest: Manifest, source: ArtifactSource): Promise<{ passphrase?: string }> {
   const artifact = manifest.artifacts.find(({ role }) => role === 'passphrase')
   if (!artifact) return {}
   const chunks: Buffer[] = []

@@ -10,7 +10,7 @@ import { chooseForRestore } from '../core/shrink.ts'
 import { HoldfastError } from '../core/errors.ts'
 import type { Manifest } from '../core/records.ts'
 import type { Progress } from '../drivers/driver.ts'
-import { createSource } from '../pipeline/read.ts'
+import { createArtifactSource } from '../pipeline/read.ts'
 import { openStore } from '../storage/open.ts'
 import { restoreFiles } from './offline-logical.ts'
 import { restoreCluster } from './offline-physical.ts'
@@ -50,14 +50,14 @@ export interface OfflineResult {
 export async function restoreOffline(request: OfflineRequest): Promise<OfflineResult> {
   const { source, repository, identityFile, signal } = request
   const into = resolve(request.into)
-  const settings = pairsOf(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
-  const verifier = createVerifier(keysOf(request.publicKeys))
+  const settings = parseNameValuePairs(request.engineSettings, '--engine-setting', 'repo1-path=/mnt/backups')
+  const verifier = createVerifier(parsePublicKeys(request.publicKeys))
   await readKeyFile('identity', identityFile)
   const store = await openStore(repository, parseRepository(repository))
   try {
     const catalog = createCatalog({ store, verifier })
-    const { manifest, warnings } = await choose(catalog, request)
-    const artifacts = createSource({ store, identityFile, headersOf: catalog.headers(), signal })
+    const { manifest, warnings } = await selectManifest(catalog, request)
+    const artifacts = createArtifactSource({ store, identityFile, headersOf: catalog.headers(), signal })
     await mkdir(into, { mode: 0o700 }).catch((cause: NodeJS.ErrnoException) => {
       const why = cause.code === 'EEXIST' ? 'it already exists' : cause.message
       throw new HoldfastError('INPUT_INVALID', `Cannot create ${into}: ${why}`, {
@@ -118,7 +118,7 @@ export function parseRepository(url: string): RepositoryConfig {
  * Parses `id=base64` arguments. Without an ID, base64 padding would be mistaken for the separator. The error omits the value, which could
  * be a private key.
  */
-function keysOf(words: string[]): Record<string, string> {
+function parsePublicKeys(words: string[]): Record<string, string> {
   for (const word of words) {
     if (/^[^=]+=[^=]/.test(word)) continue
     throw new HoldfastError('INPUT_INVALID', 'a --public-key has no id: write id=base64', {
@@ -126,10 +126,10 @@ function keysOf(words: string[]): Record<string, string> {
       next: 'copy the id and the key from signing.publicKeys of the worker that signs, like --public-key key-2026=mQ9x…=',
     })
   }
-  return pairsOf(words, '--public-key', 'key-2026=mQ9x…=')
+  return parseNameValuePairs(words, '--public-key', 'key-2026=mQ9x…=')
 }
 
-function pairsOf(words: string[], option: string, example: string): Record<string, string> {
+function parseNameValuePairs(words: string[], option: string, example: string): Record<string, string> {
   return Object.fromEntries(
     words.map((word) => {
       const at = word.indexOf('=')
@@ -143,16 +143,16 @@ function pairsOf(words: string[], option: string, example: string): Record<strin
   )
 }
 
-const LOOK = 'check the address: the repository must have a folder holdfast/v1/'
+const CHECK_ADDRESS_HINT = 'check the address: the repository must have a folder holdfast/v1/'
 /** The number of IDs to suggest if the requested recovery point does not exist. */
-const SHOWN = 5
+const MAX_SUGGESTED_IDS = 5
 
 /**
  * Reads the manifest of the requested recovery point. For `latest`, applies the default restore selection to the trusted recovery points.
  */
-async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
+async function selectManifest(catalog: Catalog, request: OfflineRequest): Promise<{ manifest: Manifest; warnings: string[] }> {
   const { source, point, repository } = request
-  if (point !== 'latest') return { manifest: await named(catalog, request), warnings: [] }
+  if (point !== 'latest') return { manifest: await readManifestById(catalog, request), warnings: [] }
   const { points, problems } = await catalog.survey(source)
   const found = chooseForRestore(points, Date.now())
   if (found) return { manifest: (await catalog.readManifest(source, found.id)).manifest, warnings: found.warnings }
@@ -169,20 +169,20 @@ async function choose(catalog: Catalog, request: OfflineRequest): Promise<{ mani
   }
   throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point of ${source}`, {
     object: source,
-    next: LOOK,
+    next: CHECK_ADDRESS_HINT,
   })
 }
 
 /** If the ID is unknown, the error suggests existing IDs, because `holdfast list` does not work without a configuration. */
-async function named(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
+async function readManifestById(catalog: Catalog, { source, point, repository }: OfflineRequest): Promise<Manifest> {
   try {
     return (await catalog.readManifest(source, point)).manifest
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') throw error
-    const ids = (await catalog.listPoints(source)).slice(-SHOWN).map(({ id }) => id)
+    const ids = (await catalog.listPoints(source)).slice(-MAX_SUGGESTED_IDS).map(({ id }) => id)
     throw new HoldfastError('NOT_FOUND', `${repository} has no recovery point ${point} of ${source}`, {
       object: point,
-      next: ids.length > 0 ? `choose one of these, the newest first: ${ids.reverse().join(', ')}` : LOOK,
+      next: ids.length > 0 ? `choose one of these, the newest first: ${ids.reverse().join(', ')}` : CHECK_ADDRESS_HINT,
       cause: error,
     })
   }

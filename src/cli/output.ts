@@ -1,7 +1,7 @@
 /** Writes command output: one JSON document with `--json`, an updating progress line in a terminal, and plain lines in a pipe. */
 import type { Failure } from '../runs/failure.ts'
 
-export interface Output {
+export interface CommandOutput {
   readonly json: boolean
   /** True in an interactive terminal, where the progress line can be overwritten. */
   readonly live: boolean
@@ -21,10 +21,10 @@ export interface Streams {
   err: Pick<NodeJS.WriteStream, 'write' | 'isTTY' | 'columns'>
 }
 
-export function createOutput(json: boolean, streams: Streams = { out: process.stdout, err: process.stderr }): Output {
+export function createOutput(json: boolean, streams: Streams = { out: process.stdout, err: process.stderr }): CommandOutput {
   const { out, err } = streams
   const live = Boolean(err.isTTY) && !json
-  const said = new Set<string>()
+  const printed = new Set<string>()
   let shown = ''
   const clear = () => {
     if (shown) err.write('\r\x1b[K')
@@ -35,8 +35,8 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
     err.write(`${text}\n`)
   }
   const once = (text: string) => {
-    if (json || said.has(text)) return
-    said.add(text)
+    if (json || printed.has(text)) return
+    printed.add(text)
     line(text)
   }
   return {
@@ -68,7 +68,7 @@ export function createOutput(json: boolean, streams: Streams = { out: process.st
 }
 
 /** Formats rows as left-aligned columns. The first row determines the number of columns. */
-export function columns(rows: readonly (readonly string[])[]): string[] {
+export function formatColumns(rows: readonly (readonly string[])[]): string[] {
   const widths = (rows[0] ?? []).map((_, column) => Math.max(...rows.map((row) => row[column]?.length ?? 0)))
   return rows.map((row) =>
     row

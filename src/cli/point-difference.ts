@@ -2,8 +2,8 @@
 import { HoldfastError } from '../core/errors.ts'
 import type { FileChange, PointDifference } from '../core/point-difference.ts'
 import { type CommandContext, withServices } from './context.ts'
-import { differenceBetween } from '../state/difference.ts'
-import { bytes } from '../core/readable.ts'
+import { diffRecoveryPoints } from '../state/difference.ts'
+import { formatBytes } from '../core/readable.ts'
 
 /** Prints the difference between two recovery points. Reads only the repository, so it works without the source and without Temporal. */
 export async function comparePoints(
@@ -18,14 +18,14 @@ export async function comparePoints(
       object: `--${ignored}`,
       next: `leave --${ignored} out`,
     })
-  const found = await withServices(context, (services, config) => differenceBetween(services, config, { source, repository }, points))
-  context.output.result(found, differenceLines(found))
+  const found = await withServices(context, (services, config) => diffRecoveryPoints(services, config, { source, repository }, points))
+  context.output.result(found, formatPointDifference(found))
 }
 
 /** Maximum number of lines per kind of change. `--json` prints all changes. */
-const SHOWN = 100
+const MAX_CHANGES_SHOWN = 100
 
-export function differenceLines({
+export function formatPointDifference({
   source,
   from,
   to,
@@ -37,16 +37,19 @@ export function differenceLines({
   const { added, changed, removed, same } = files
   return [
     `${source} from ${from} to ${to}: ${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`,
-    ...some(added, ({ name, after = 0 }: FileChange) => `+ ${name}  ${bytes(after)}`),
-    ...some(changed, ({ name, before = 0, after = 0 }: FileChange) => `~ ${name}  ${bytes(before)}, then ${bytes(after)}`),
-    ...some(removed, ({ name, before = 0 }: FileChange) => `- ${name}  ${bytes(before)}`),
-    ...some(unknown, (name) => `? ${name}  stored as a stream: compare the facts below`),
-    ...some(facts, ({ thing, fact, before = 'none', after = 'none' }) => `  ${thing}: ${fact} ${before}, then ${after}`),
+    ...formatTruncated(added, ({ name, after = 0 }: FileChange) => `+ ${name}  ${formatBytes(after)}`),
+    ...formatTruncated(
+      changed,
+      ({ name, before = 0, after = 0 }: FileChange) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`,
+    ),
+    ...formatTruncated(removed, ({ name, before = 0 }: FileChange) => `- ${name}  ${formatBytes(before)}`),
+    ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the facts below`),
+    ...formatTruncated(facts, ({ thing, fact, before = 'none', after = 'none' }) => `  ${thing}: ${fact} ${before}, then ${after}`),
     ...warnings.map((warning) => `warning: ${warning}`),
   ]
 }
 
-function some<T>(changes: readonly T[], line: (change: T) => string): string[] {
-  const more = changes.length - SHOWN
-  return [...changes.slice(0, SHOWN).map(line), ...(more > 0 ? [`and ${more} more`] : [])]
+function formatTruncated<T>(changes: readonly T[], line: (change: T) => string): string[] {
+  const more = changes.length - MAX_CHANGES_SHOWN
+  return [...changes.slice(0, MAX_CHANGES_SHOWN).map(line), ...(more > 0 ? [`and ${more} more`] : [])]
 }

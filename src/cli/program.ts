@@ -1,6 +1,6 @@
 /** Assembles the complete command-line program from all command groups. */
-import { buildProgram, type Family, type Program } from './build.ts'
-import { addAdoptCommand } from './commands/adopt.ts'
+import { buildProgram, type CommandGroup, type Program } from './build.ts'
+import { addImportCommand } from './commands/adopt.ts'
 import { addBackupCommands } from './commands/backup.ts'
 import { addCopyCommand } from './commands/copy.ts'
 import { addDiffCommand } from './commands/diff.ts'
@@ -17,20 +17,20 @@ import { addSetCommands } from './commands/sets.ts'
 import { addSetupCommands } from './commands/setup.ts'
 import { addStatsCommand } from './commands/stats.ts'
 import { addStatusCommands } from './commands/status.ts'
-import { addSteeringCommands } from './commands/steering.ts'
+import { addRunCommands } from './commands/steering.ts'
 import { addTokenCommands } from './commands/tokens.ts'
-import { WAL_FAMILY } from './commands/wal.ts'
-import type { Wiring } from './context.ts'
+import { WAL_COMMAND_GROUP } from './commands/wal.ts'
+import type { CliWiring } from './context.ts'
 import type { Streams } from './output.ts'
 
-export { type Action, EXIT_MEANINGS } from './build.ts'
+export { type ActionWrapper, EXIT_MEANINGS } from './build.ts'
 
-const FAMILIES: Readonly<Record<string, Family>> = {
+const COMMAND_GROUPS: Readonly<Record<string, CommandGroup>> = {
   'Setting up:': addSetupCommands,
   'Backups:': (program, action) => {
     addBackupCommands(program, action)
     addCopyCommand(program, action)
-    addAdoptCommand(program, action)
+    addImportCommand(program, action)
     addMigrateCommand(program, action)
   },
   'Recovery points:': (program, action) => {
@@ -45,7 +45,7 @@ const FAMILIES: Readonly<Record<string, Family>> = {
     addRebuildCommand(program, action)
   },
   'Failover groups:': addFailoverCommands,
-  'Runs:': addSteeringCommands,
+  'Runs:': addRunCommands,
   'State:': (program, action) => {
     addStatusCommands(program, action)
     addServeCommand(program, action)
@@ -53,8 +53,8 @@ const FAMILIES: Readonly<Record<string, Family>> = {
     addMcpCommand(program, action)
     addNotifyCommand(program, action)
   },
-  ...WAL_FAMILY,
+  ...WAL_COMMAND_GROUP,
 }
 
 /** Creates the `holdfast` program. `streams` defaults to the stdout and stderr of the process. */
-export const createProgram = (wiring: Wiring, streams?: Streams): Program => buildProgram(FAMILIES, wiring, streams)
+export const createProgram = (wiring: CliWiring, streams?: Streams): Program => buildProgram(COMMAND_GROUPS, wiring, streams)

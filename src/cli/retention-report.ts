@@ -1,9 +1,9 @@
 /** What retention kept and took away, in lines. */
-import type { Pruned, RetentionReport } from '../contract/results.ts'
-import type { LogPlan } from '../core/log-expiry.ts'
-import { bytes, plural } from '../core/readable.ts'
+import type { PruneSummary, RetentionReport } from '../contract/results.ts'
+import type { LogPrunePlan } from '../core/log-expiry.ts'
+import { formatBytes, plural } from '../core/readable.ts'
 
-export function retentionLines(report: RetentionReport, dryRun: boolean): string[] {
+export function formatRetentionReport(report: RetentionReport, dryRun: boolean): string[] {
   return [
     `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,
     ...(report.failed ?? []).map(
@@ -19,14 +19,14 @@ export function retentionLines(report: RetentionReport, dryRun: boolean): string
     ),
     ...(report.move ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
     ...(report.stay ?? []).map(({ id, why }) => `  stays  ${id}  not moved to the archive storage class: ${why}`),
-    ...(report.moved ? movedLines(report.moved) : []),
-    ...(report.archive ? [archiveLine(report.archive, dryRun)] : []),
-    ...(report.logs ?? []).map((log) => logLine(log, dryRun)),
+    ...(report.moved ? formatMovedObjects(report.moved) : []),
+    ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
+    ...(report.logs ?? []).map((log) => formatLogPruning(log, dryRun)),
   ]
 }
 
 /** Returns one line per deleted recovery point, and one for deleted WAL or log segments. */
-export function prunedLines(pruned: readonly Pruned[] = []): string[] {
+export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
   return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
     const place = repository === undefined ? '' : ` in ${repository}`
     const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${place}: ${reason}`)
@@ -34,20 +34,20 @@ export function prunedLines(pruned: readonly Pruned[] = []): string[] {
   })
 }
 
-function movedLines({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
+function formatMovedObjects({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
   const stay = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
   const left = unlike
     ? [`  left   ${unlike.objects} objects that differ from what was stored; verify their recovery points: ${unlike.first}`]
     : []
-  return [`  moved  ${objects} objects, ${bytes(size)}${stay}`, ...left]
+  return [`  moved  ${objects} objects, ${formatBytes(size)}${stay}`, ...left]
 }
 
-function archiveLine({ segments, bytes: size, left }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
+function formatWalPruning({ segments, bytes: size, left }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
   if (left !== undefined) return `  WAL    nothing deleted: ${left}`
-  return `  WAL    ${segments} segments, ${bytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
+  return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
 }
 
-function logLine(log: LogPlan, dryRun: boolean): string {
+function formatLogPruning(log: LogPrunePlan, dryRun: boolean): string {
   const { archive, keep, segments, bytes: size, first, last, needed, left, locked } = log
   if (left !== undefined) return `  log    ${archive}: nothing deleted: ${left}`
   const which = first && last ? `, ${first} to ${last}` : ''
@@ -56,5 +56,5 @@ function logLine(log: LogPlan, dryRun: boolean): string {
     locked === undefined
       ? `${dryRun ? 'would be deleted unless locked' : 'deleted'}${which}`
       : `LOCKED at ${locked}, so only older ones were deleted`
-  return `  log    ${archive}: ${segments} segments, ${bytes(size)}, ${gone}${stay}`
+  return `  log    ${archive}: ${segments} segments, ${formatBytes(size)}, ${gone}${stay}`
 }

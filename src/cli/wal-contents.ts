@@ -1,15 +1,15 @@
 /** What an archive holds and lacks, in lines. */
-import type { Contents } from '../wal/contents.ts'
-import { bytes } from '../core/readable.ts'
-import { columns } from './output.ts'
+import type { WalArchiveSummary } from '../wal/contents.ts'
+import { formatBytes } from '../core/readable.ts'
+import { formatColumns } from './output.ts'
 
-export function contentsLines({ timelines, gaps, series, unread, others, unrecorded, unreadable }: Contents): string[] {
-  const rows = timelines.map((t) => [String(t.timeline), t.first, t.last, String(t.segments), bytes(t.storedBytes), t.lastAt])
+export function formatArchiveContents({ timelines, gaps, series, unread, others, unrecorded, unreadable }: WalArchiveSummary): string[] {
+  const rows = timelines.map((t) => [String(t.timeline), t.first, t.last, String(t.segments), formatBytes(t.storedBytes), t.lastAt])
   const rest = others - unread - series.reduce((sum, { files }) => sum + files, 0)
   return [
-    ...(rows.length > 0 ? columns([['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]) : []),
+    ...(rows.length > 0 ? formatColumns([['timeline', 'first', 'last', 'segments', 'stored', 'last archived'], ...rows]) : []),
     ...gaps.map(({ from, to, segments }) => `MISSING ${from}${segments > 1 ? ` to ${to}, ${segments} segments` : ''}`),
-    ...series.flatMap(seriesLines),
+    ...series.flatMap(formatSeries),
     ...(rows.length + series.length + unread === 0 ? ['no segments'] : []),
     ...(unread > 0 ? [`${unread} files without numbers in their names: Holdfast cannot tell whether any are missing`] : []),
     ...(rest > 0 ? [`${rest} other files`] : []),
@@ -19,7 +19,7 @@ export function contentsLines({ timelines, gaps, series, unread, others, unrecor
   ]
 }
 
-function seriesLines({ form, counts, files, first, last, gaps }: Contents['series'][number]): string[] {
+function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSummary['series'][number]): string[] {
   const [how, what] = counts === 'entries' ? ['by their entries', 'entries'] : [`in ${counts}`, 'segments']
   return [
     `${form}: counted ${how}, ${files} segments, ${first} to ${last}`,

@@ -3,7 +3,7 @@
  * possible.
  */
 import { buildProgram, type Program } from './build.ts'
-import { WAL_FAMILY } from './commands/wal.ts'
-import type { Wiring } from './context.ts'
+import { WAL_COMMAND_GROUP } from './commands/wal.ts'
+import type { CliWiring } from './context.ts'
 
-export const createWalProgram = (wiring: Wiring): Program => buildProgram(WAL_FAMILY, wiring)
+export const createWalProgram = (wiring: CliWiring): Program => buildProgram(WAL_COMMAND_GROUP, wiring)

@@ -6,12 +6,12 @@ import type { Config } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { openStore } from '../storage/open.ts'
 import type { Store } from '../storage/store.ts'
-import type { ReadingArchive } from '../wal/record.ts'
+import type { ReadableWalArchive } from '../wal/record.ts'
 import type { CommandContext } from './context.ts'
-import { plainFailure } from '../runs/plain-failure.ts'
+import { createFailure } from '../runs/plain-failure.ts'
 
-export interface Opened {
-  reading: ReadingArchive
+export interface OpenedArchive {
+  reading: ReadableWalArchive
   store: Store
   config: Config
   signal: AbortSignal
@@ -23,12 +23,16 @@ export interface Opened {
  * @returns The exit code of `use`, or 128 plus the signal number if a signal interrupted it.
  * @throws NOT_FOUND if the archive or its repository is not configured.
  */
-export async function withArchive(context: CommandContext, archive: string, use: (opened: Opened) => Promise<number>): Promise<number> {
+export async function withArchive(
+  context: CommandContext,
+  archive: string,
+  use: (opened: OpenedArchive) => Promise<number>,
+): Promise<number> {
   const config = await loadConfig(context.options.config)
-  const { repository: name } = archiveOf(config, archive)
+  const { repository: name } = getArchiveConfig(config, archive)
   const repository = config.repositories[name]
   if (!repository) throw new HoldfastError('NOT_FOUND', `the archive "${archive}" has no repository in holdfast.yaml`, { object: archive })
-  const stop = awaitStop()
+  const stop = listenForStopSignals()
   try {
     const store = await openStore(name, repository)
     try {
@@ -40,39 +44,39 @@ export async function withArchive(context: CommandContext, archive: string, use:
   } catch (error) {
     if (!stop.signal.aborted) throw error
     const exitCode = stop.exitCode()
-    context.output.failure({ ...plainFailure('CANCELLED', `stopped before ${archive} was finished`), exitCode })
+    context.output.failure({ ...createFailure('CANCELLED', `stopped before ${archive} was finished`), exitCode })
     return exitCode
   } finally {
     stop.end()
   }
 }
 
-export function archiveOf({ archives }: Config, name: string): Config['archives'][string] {
+export function getArchiveConfig({ archives }: Config, name: string): Config['archives'][string] {
   const archive = archives[name]
   if (archive) return archive
   const next = `choose one of archives in holdfast.yaml: ${Object.keys(archives).join(', ') || 'it has none'}`
   throw new HoldfastError('NOT_FOUND', `there is no archive "${name}"`, { object: name, next })
 }
 
-const STOPS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
+const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /**
  * Turns termination signals into an abort signal. The exit code is 128 plus the signal number, as in a shell, because PostgreSQL uses it to
  * recognize its own shutdown.
  */
-function awaitStop(): { signal: AbortSignal; exitCode(): number; end(): void } {
+function listenForStopSignals(): { signal: AbortSignal; exitCode(): number; end(): void } {
   const stop = new AbortController()
   let number = 0
   const onSignal = (name: NodeJS.Signals) => {
     number ||= constants.signals[name]
     stop.abort()
   }
-  for (const name of STOPS) process.once(name, onSignal)
+  for (const name of STOP_SIGNALS) process.once(name, onSignal)
   return {
     signal: stop.signal,
     exitCode: () => 128 + number,
     end: () => {
-      for (const name of STOPS) process.off(name, onSignal)
+      for (const name of STOP_SIGNALS) process.off(name, onSignal)
     },
   }
 }

@@ -1,7 +1,7 @@
 /** Inspects the command-line arguments before any library is loaded. */
 
 /** Returns the command name: the first argument that is neither an option nor an option's value. */
-export const commandOf = (args: readonly string[]): string | undefined =>
+export const findCommandName = (args: readonly string[]): string | undefined =>
   args.find((word, at) => !word.startsWith('-') && !['-c', '--config'].includes(args[at - 1] ?? ''))
 
 /** The commands that wal-program.ts serves. A database calls some of them for every WAL segment and waits for them. */
@@ -13,6 +13,6 @@ export const WAL_COMMANDS: readonly string[] = ['wal-push', 'wal-fetch', 'wal-li
  * PostgreSQL interprets exit codes 1 to 125 of `restore_command` as "file not found" and ends recovery there. An error must not be mistaken
  * for the end of the WAL.
  */
-export function troubleFrom(command: string | undefined): number {
+export function getExitCodeOffset(command: string | undefined): number {
   return command === 'wal-fetch' ? 200 : 0
 }

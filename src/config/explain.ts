@@ -1,25 +1,25 @@
 /** Turns zod issues into messages for operators. The JSON Schema of the configuration supplies the valid keys and descriptions. */
 import type { z } from 'zod'
-import type { Path, Problem } from './problem.ts'
+import type { ConfigPath, ConfigProblem } from './problem.ts'
 import { configSchema } from './schema.ts'
-import { isObject, keysAt, shapesAt } from './shape.ts'
+import { isObject, listKeysAt, findSchemasAt } from './shape.ts'
 import { didYouMean } from './suggest.ts'
 
 type Issue = z.core.$ZodIssue
 
 /** Converts a zod issue to problems, one per unknown key. `value` is the whole configuration as written. */
-export function explain(issue: Issue, value: unknown): Problem[] {
-  const path = issue.path as Path
+export function explainIssue(issue: Issue, value: unknown): ConfigProblem[] {
+  const path = issue.path as ConfigPath
   switch (issue.code) {
     case 'unrecognized_keys':
-      return issue.keys.map((key) => ({ path: [...path, key], message: unknownKey(key, keysAt(path, value)) }))
+      return issue.keys.map((key) => ({ path: [...path, key], message: describeUnknownKey(key, listKeysAt(path, value)) }))
     case 'invalid_key':
       return [
         {
           path,
           message:
-            keysAt(path.slice(0, -1), value).length > 0
-              ? unknownKey(String(path.at(-1)), keysAt(path.slice(0, -1), value))
+            listKeysAt(path.slice(0, -1), value).length > 0
+              ? describeUnknownKey(String(path.at(-1)), listKeysAt(path.slice(0, -1), value))
               : issue.issues.map(({ message }) => message).join('; '),
         },
       ]
@@ -29,22 +29,22 @@ export function explain(issue: Issue, value: unknown): Problem[] {
           path,
           message:
             valueAt(value, path) === undefined
-              ? missing(path, value, issue.expected)
+              ? describeMissingKey(path, value, issue.expected)
               : issue.expected === 'string'
-                ? notText(path, value)
-                : `must be ${aKindOf(issue.expected)}`,
+                ? describeNonString(path, value)
+                : `must be ${describeType(issue.expected)}`,
         },
       ]
     case 'invalid_value':
-      return [{ path, message: oneOf(issue.values.map(String), valueAt(value, path)) }]
+      return [{ path, message: describeEnumMismatch(issue.values.map(String), valueAt(value, path)) }]
     case 'invalid_union':
-      return [{ path, message: union(issue, path, value) }]
+      return [{ path, message: describeUnionMismatch(issue, path, value) }]
     default:
       return [{ path, message: issue.message }]
   }
 }
 
-function unknownKey(key: string, known: string[]): string {
+function describeUnknownKey(key: string, known: string[]): string {
   return `unknown key;${didYouMean(key, known) || ` known here: ${known.join(', ')}`}`
 }
 
@@ -52,30 +52,30 @@ function unknownKey(key: string, known: string[]): string {
  * Describes a value that should be a string. If quoting it would not help (`25` for a duration), returns the format error of the quoted
  * value.
  */
-function notText(path: Path, value: unknown): string {
+function describeNonString(path: ConfigPath, value: unknown): string {
   const asText = structuredClone(value)
   const holder = valueAt(asText, path.slice(0, -1)) as Record<string | number, unknown>
   holder[path.at(-1) ?? ''] = String(valueAt(value, path))
   const issues = configSchema.safeParse(asText).error?.issues ?? []
-  return issues.find((issue) => isSame(issue.path as Path, path))?.message ?? 'must be a text; put it in quotes'
+  return issues.find((issue) => isSamePath(issue.path as ConfigPath, path))?.message ?? 'must be a text; put it in quotes'
 }
 
-const isSame = (one: Path, other: Path) => one.length === other.length && one.every((word, index) => word === other[index])
+const isSamePath = (one: ConfigPath, other: ConfigPath) => one.length === other.length && one.every((word, index) => word === other[index])
 
-function missing(path: Path, value: unknown, expected: string): string {
-  const says = shapesAt(path, value)[0]?.description
-  return `is missing: ${says ?? aKindOf(expected)}`
+function describeMissingKey(path: ConfigPath, value: unknown, expected: string): string {
+  const description = findSchemasAt(path, value)[0]?.description
+  return `is missing: ${description ?? describeType(expected)}`
 }
 
-function oneOf(words: string[], given: unknown): string {
+function describeEnumMismatch(words: string[], given: unknown): string {
   if (given === undefined) return `is missing: one of ${words.join(', ')}`
   const nearest = typeof given === 'string' ? didYouMean(given, words) : ''
   return `must be ${words.length > 1 ? 'one of ' : ''}${words.join(', ')}${nearest && `;${nearest}`}`
 }
 
-function union(issue: Extract<Issue, { code: 'invalid_union' }>, path: Path, value: unknown): string {
-  if ('options' in issue && Array.isArray(issue.options)) return oneOf(issue.options.map(String), valueAt(value, path))
-  const shapes = shapesAt(path, value).map(
+function describeUnionMismatch(issue: Extract<Issue, { code: 'invalid_union' }>, path: ConfigPath, value: unknown): string {
+  if ('options' in issue && Array.isArray(issue.options)) return describeEnumMismatch(issue.options.map(String), valueAt(value, path))
+  const shapes = findSchemasAt(path, value).map(
     (shape) =>
       `{ ${Object.keys(shape.properties ?? {})
         .map((key) => (shape.required?.includes(key) ? key : `${key}?`))
@@ -84,7 +84,7 @@ function union(issue: Extract<Issue, { code: 'invalid_union' }>, path: Path, val
   return `must be ${shapes.join(' or ')}`
 }
 
-function aKindOf(expected: string): string {
+function describeType(expected: string): string {
   const words: Record<string, string> = {
     object: 'a mapping of keys to values',
     record: 'a mapping of names to values',
@@ -95,7 +95,7 @@ function aKindOf(expected: string): string {
   return words[expected] ?? `a ${expected}`
 }
 
-function valueAt(value: unknown, path: Path): unknown {
+function valueAt(value: unknown, path: ConfigPath): unknown {
   return path.reduce<unknown>(
     (here, word) => (isObject(here) || Array.isArray(here) ? (here as Record<string | number, unknown>)[word] : undefined),
     value,

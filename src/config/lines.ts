@@ -1,13 +1,13 @@
 /** Where in the file a key stands. */
 import { type Document, isMap, isNode, isPair, isScalar, isSeq, type LineCounter, type Node } from 'yaml'
-import type { Path } from './problem.ts'
+import type { ConfigPath } from './problem.ts'
 
 /** Returns the line of the key, or of its nearest ancestor if the key is missing. */
-export function lineOf(document: Document, path: Path, lines: LineCounter): number {
+export function findLine(document: Document, path: ConfigPath, lines: LineCounter): number {
   let here: unknown = document.contents
   let offset = startOf(here) ?? 0
   for (const word of path) {
-    const found = child(here, word)
+    const found = findChildNode(here, word)
     if (!found) break
     offset = startOf(found.named) ?? offset
     here = found.value
@@ -15,7 +15,7 @@ export function lineOf(document: Document, path: Path, lines: LineCounter): numb
   return lines.linePos(offset).line
 }
 
-function child(node: unknown, word: string | number): { named: unknown; value: unknown } | undefined {
+function findChildNode(node: unknown, word: string | number): { named: unknown; value: unknown } | undefined {
   if (isSeq(node) && typeof word === 'number')
     return node.items[word] === undefined ? undefined : { named: node.items[word], value: node.items[word] }
   if (!isMap(node)) return undefined

@@ -3,11 +3,11 @@ import { readFile } from 'node:fs/promises'
 import { dirname, resolve } from 'node:path'
 import { type Document, LineCounter, parseDocument } from 'yaml'
 import { HoldfastError } from '../core/errors.ts'
-import { explain } from './explain.ts'
-import { lineOf } from './lines.ts'
-import { checkMeaning } from './meaning.ts'
-import { strayPaths, withWholePaths } from './paths.ts'
-import { type PlacedProblem, type Problem, pathText } from './problem.ts'
+import { explainIssue } from './explain.ts'
+import { findLine } from './lines.ts'
+import { validateSemantics } from './meaning.ts'
+import { findMisplacedPaths, resolveConfigPaths } from './paths.ts'
+import { type LocatedProblem, type ConfigProblem, formatConfigPath } from './problem.ts'
 import { type Config, configSchema } from './schema.ts'
 
 /**
@@ -31,40 +31,40 @@ export async function loadConfig(path: string): Promise<Config> {
       },
     )
   }
-  const { config, placed } = read(text, path)
+  const { config, placed } = parseAndValidate(text, path)
   const folder = dirname(resolve(path))
   // Only check paths that appear in the file, because a default is not a mistake of the user.
-  const stray = await strayPaths(config, folder, (one) => text.includes(one))
-  if (stray.length > 0) throw invalid(path, placed(stray))
-  return withWholePaths(config, folder)
+  const stray = await findMisplacedPaths(config, folder, (one) => text.includes(one))
+  if (stray.length > 0) throw invalidConfigError(path, placed(stray))
+  return resolveConfigPaths(config, folder)
 }
 
 /** The configuration file that commands read if no other is given. */
-export const DEFAULT_FILE = 'holdfast.yaml'
+export const DEFAULT_CONFIG_FILE = 'holdfast.yaml'
 
 /** Validates configuration text without resolving paths. `file` is only used in messages, which never include a possible secret. */
-export const parseConfig = (text: string, file: string): Config => read(text, file).config
+export const parseConfig = (text: string, file: string): Config => parseAndValidate(text, file).config
 
-function read(text: string, file: string): { config: Config; placed(problems: Problem[]): PlacedProblem[] } {
+function parseAndValidate(text: string, file: string): { config: Config; placed(problems: ConfigProblem[]): LocatedProblem[] } {
   const lines = new LineCounter()
   // The pretty errors of the YAML parser quote the source text, which may contain a secret.
   const document = parseDocument(text, { lineCounter: lines, prettyErrors: false })
-  if (document.errors.length + document.warnings.length > 0) throw invalid(file, notYaml(document, lines, text))
+  if (document.errors.length + document.warnings.length > 0) throw invalidConfigError(file, listSyntaxProblems(document, lines, text))
   const value: unknown = document.toJS() ?? {}
   const { success, data, error } = configSchema.safeParse(value)
-  const problems = [...(error?.issues ?? []).flatMap((issue) => explain(issue, value)), ...withoutMeaning(value)]
-  const placed = (all: Problem[]) => all.map((problem) => ({ ...problem, line: lineOf(document, problem.path, lines) }))
+  const problems = [...(error?.issues ?? []).flatMap((issue) => explainIssue(issue, value)), ...findSemanticProblems(value)]
+  const placed = (all: ConfigProblem[]) => all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
   if (success && problems.length === 0) return { config: data, placed }
-  throw invalid(file, placed(problems))
+  throw invalidConfigError(file, placed(problems))
 }
 
-function withoutMeaning(value: unknown): Problem[] {
-  const problems: Problem[] = []
-  checkMeaning(value, (path, message) => problems.push({ path, message }))
+function findSemanticProblems(value: unknown): ConfigProblem[] {
+  const problems: ConfigProblem[] = []
+  validateSemantics(value, (path, message) => problems.push({ path, message }))
   return problems
 }
 
-function notYaml(document: Document, lines: LineCounter, text: string): PlacedProblem[] {
+function listSyntaxProblems(document: Document, lines: LineCounter, text: string): LocatedProblem[] {
   return [...document.errors, ...document.warnings].map(({ pos, message }) => {
     const { line } = lines.linePos(pos[0])
     const quoted = /[[{,][^'"]*\$\{/.test(text.split('\n')[line - 1] ?? '')
@@ -74,13 +74,13 @@ function notYaml(document: Document, lines: LineCounter, text: string): PlacedPr
   })
 }
 
-function invalid(file: string, problems: PlacedProblem[]): HoldfastError {
+function invalidConfigError(file: string, problems: LocatedProblem[]): HoldfastError {
   const sorted = [...problems].sort((a, b) => a.line - b.line)
-  const text = sorted.map(({ line, path, message }) => `  line ${line}: ${path.length > 0 ? `${pathText(path)}: ` : ''}${message}`)
+  const text = sorted.map(({ line, path, message }) => `  line ${line}: ${path.length > 0 ? `${formatConfigPath(path)}: ` : ''}${message}`)
   const count = sorted.length === 1 ? 'one problem' : `${sorted.length} problems`
   return new HoldfastError('CONFIG_INVALID', `${file} has ${count}:\n${text.join('\n')}`, {
     object: file,
-    next: `correct the named keys in ${file} and run holdfast doctor${file === DEFAULT_FILE ? '' : ` --config ${file}`}`,
-    details: { problems: sorted.map(({ line, path, message }) => ({ line, path: pathText(path), message })) },
+    next: `correct the named keys in ${file} and run holdfast doctor${file === DEFAULT_CONFIG_FILE ? '' : ` --config ${file}`}`,
+    details: { problems: sorted.map(({ line, path, message }) => ({ line, path: formatConfigPath(path), message })) },
   })
 }

@@ -3,84 +3,84 @@
  *
  * It runs on the raw YAML value, so that its problems are reported together with schema errors. Values of the wrong type are skipped.
  */
-import { isMixed } from '../core/age-recipients.ts'
+import { hasMixedRecipientTypes } from '../core/age-recipients.ts'
 import { parseCalendar } from '../core/calendar.ts'
 import { messageOf } from '../core/errors.ts'
-import { inOrder } from '../core/sets.ts'
-import { parseDates, parseSpan } from '../core/windows.ts'
-import { checkCopies } from './meaning-copies.ts'
+import { sortByDependencies } from '../core/sets.ts'
+import { parseDateRange, parseWeeklyWindow } from '../core/windows.ts'
+import { checkReplicaTargets } from './meaning-copies.ts'
 import { checkScheduleRules } from './meaning-retention.ts'
 import { checkTransitions } from './meaning-transitions.ts'
-import type { Path } from './problem.ts'
+import type { ConfigPath } from './problem.ts'
 import { didYouMean } from './suggest.ts'
 
-type Report = (path: Path, message: string) => void
+type Report = (path: ConfigPath, message: string) => void
 type Fields = Record<string, unknown>
 
 /** Calls `report` for each semantic problem in the raw configuration. */
-export function checkMeaning(config: unknown, report: Report): void {
+export function validateSemantics(config: unknown, report: Report): void {
   const { repositories, sources, archives, sets, applications, projections, failoverGroups, notifications, encryption, signing } =
-    fields(config)
-  for (const [key, source] of entries(sources)) {
-    const at = (...rest: Path): Path => ['sources', key, ...rest]
-    mustExist(at('repository'), source.repository, 'repository', repositories, report)
-    mustExist(at('group'), source.group, 'failover group', failoverGroups, report)
-    mustExist(at('wal', 'archive'), fields(source.wal).archive, 'archive', archives, report)
-    for (const [index, one] of list(fields(source.wal).earlier).entries())
-      mustExist(at('wal', 'earlier', index), one, 'archive', archives, report)
+    asFields(config)
+  for (const [key, source] of asEntries(sources)) {
+    const at = (...rest: ConfigPath): ConfigPath => ['sources', key, ...rest]
+    checkReference(at('repository'), source.repository, 'repository', repositories, report)
+    checkReference(at('group'), source.group, 'failover group', failoverGroups, report)
+    checkReference(at('wal', 'archive'), asFields(source.wal).archive, 'archive', archives, report)
+    for (const [index, one] of asList(asFields(source.wal).earlier).entries())
+      checkReference(at('wal', 'earlier', index), one, 'archive', archives, report)
     checkCalendars(source, at, report)
-    for (const [index, one] of list(source.copies).entries()) {
-      const [to, schedule] = typeof one === 'string' ? [one] : [fields(one).to, fields(fields(one).schedule)]
-      mustExist(at('copies', index), to, 'repository', repositories, report)
+    for (const [index, one] of asList(source.copies).entries()) {
+      const [to, schedule] = typeof one === 'string' ? [one] : [asFields(one).to, asFields(asFields(one).schedule)]
+      checkReference(at('copies', index), to, 'repository', repositories, report)
       checkCalendar(at('copies', index, 'schedule', 'calendar'), schedule?.calendar, report)
       checkTimezone(at('copies', index, 'schedule', 'timezone'), schedule?.timezone, report)
     }
-    checkCopies(source, list(source.copies), at, report)
-    for (const [index, one] of list(source.applications).entries())
-      mustExist(at('applications', index), one, 'application', applications, report)
-    for (const [index, one] of list(source.projections).entries())
-      mustExist(at('projections', index), one, 'projection', projections, report)
-    const windows = fields(source.windows)
-    checkEach(at('windows', 'open'), windows.open, parseSpan, report)
-    checkEach(at('windows', 'closed'), windows.closed, parseDates, report)
+    checkReplicaTargets(source, asList(source.copies), at, report)
+    for (const [index, one] of asList(source.applications).entries())
+      checkReference(at('applications', index), one, 'application', applications, report)
+    for (const [index, one] of asList(source.projections).entries())
+      checkReference(at('projections', index), one, 'projection', projections, report)
+    const windows = asFields(source.windows)
+    checkEach(at('windows', 'open'), windows.open, parseWeeklyWindow, report)
+    checkEach(at('windows', 'closed'), windows.closed, parseDateRange, report)
     checkTimezone(at('windows', 'timezone'), windows.timezone, report)
-    const { kinds, repositories: elsewhere } = fields(source.retention)
-    checkScheduleRules(entries(source.schedules), fields(kinds), at, report)
-    for (const name of Object.keys(fields(elsewhere)))
-      mustExist(at('retention', 'repositories', name), name, 'repository', repositories, report)
+    const { kinds, repositories: rulesByRepository } = asFields(source.retention)
+    checkScheduleRules(asEntries(source.schedules), asFields(kinds), at, report)
+    for (const name of Object.keys(asFields(rulesByRepository)))
+      checkReference(at('retention', 'repositories', name), name, 'repository', repositories, report)
   }
-  for (const [key, repository] of entries(repositories)) {
-    const { at, timezone } = fields(repository.bandwidth)
-    for (const [index, one] of list(at).entries())
-      checkEach(['repositories', key, 'bandwidth', 'at', index, 'window'], [fields(one).window], parseSpan, report)
+  for (const [key, repository] of asEntries(repositories)) {
+    const { at, timezone } = asFields(repository.bandwidth)
+    for (const [index, one] of asList(at).entries())
+      checkEach(['repositories', key, 'bandwidth', 'at', index, 'window'], [asFields(one).window], parseWeeklyWindow, report)
     checkTimezone(['repositories', key, 'bandwidth', 'timezone'], timezone, report)
-    const there = entries(sources).filter(([, source]) => source.repository === key)
-    const named = there.map(([name, { driver }]) => ({ name, driver }))
+    const repositorySources = asEntries(sources).filter(([, source]) => source.repository === key)
+    const named = repositorySources.map(([name, { driver }]) => ({ name, driver }))
     checkTransitions(repository, named, (...rest) => ['repositories', key, ...rest], report)
   }
-  for (const [key, archive] of entries(archives))
-    mustExist(['archives', key, 'repository'], archive.repository, 'repository', repositories, report)
-  for (const [key, set] of entries(sets)) checkSet(['sets', key], set, sources, report)
-  for (const [key, group] of entries(failoverGroups)) {
-    mustExist(['failoverGroups', key, 'primary'], group.primary, 'site', group.sites, report)
-    for (const [index, fence] of list(group.fence).entries())
-      mustExist(['failoverGroups', key, 'fence', index, 'site'], fields(fence).site, 'site', group.sites, report)
-    mustExist(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
+  for (const [key, archive] of asEntries(archives))
+    checkReference(['archives', key, 'repository'], archive.repository, 'repository', repositories, report)
+  for (const [key, set] of asEntries(sets)) checkSet(['sets', key], set, sources, report)
+  for (const [key, group] of asEntries(failoverGroups)) {
+    checkReference(['failoverGroups', key, 'primary'], group.primary, 'site', group.sites, report)
+    for (const [index, fence] of asList(group.fence).entries())
+      checkReference(['failoverGroups', key, 'fence', index, 'site'], asFields(fence).site, 'site', group.sites, report)
+    checkReference(['failoverGroups', key, 'source'], group.source, 'source', sources, report)
   }
-  const { channels, severities } = fields(notifications)
-  for (const [severity, one] of entries(severities))
-    for (const [index, channel] of list(one.channels).entries())
-      mustExist(['notifications', 'severities', severity, 'channels', index], channel, 'channel', channels, report)
-  checkCalendar(['encryption', 'check'], fields(encryption).check, report)
-  const { recipients, breakGlass } = fields(encryption)
-  if (isMixed([...list(recipients), breakGlass].filter((one) => typeof one === 'string')))
+  const { channels, severities } = asFields(notifications)
+  for (const [severity, one] of asEntries(severities))
+    for (const [index, channel] of asList(one.channels).entries())
+      checkReference(['notifications', 'severities', severity, 'channels', index], channel, 'channel', channels, report)
+  checkCalendar(['encryption', 'check'], asFields(encryption).check, report)
+  const { recipients, breakGlass } = asFields(encryption)
+  if (hasMixedRecipientTypes([...asList(recipients), breakGlass].filter((one) => typeof one === 'string')))
     report(['encryption'], 'age cannot encrypt for post-quantum keys (age1pq1…) and other keys together: use one kind, also for breakGlass')
-  checkSigning(fields(signing), report)
+  checkSigning(asFields(signing), report)
 }
 
 /** Reports each string in the list that `parse` rejects. */
-function checkEach(path: Path, words: unknown, parse: (text: string) => unknown, report: Report): void {
-  for (const word of list(words)) {
+function checkEach(path: ConfigPath, words: unknown, parse: (text: string) => unknown, report: Report): void {
+  for (const word of asList(words)) {
     if (typeof word !== 'string') continue
     try {
       parse(word)
@@ -90,40 +90,40 @@ function checkEach(path: Path, words: unknown, parse: (text: string) => unknown,
   }
 }
 
-function checkSet(path: Path, set: Fields, sources: unknown, report: Report): void {
-  const members = list(set.sources).map((one) => (typeof one === 'string' ? { name: one, after: [] } : fields(one)))
+function checkSet(path: ConfigPath, set: Fields, sources: unknown, report: Report): void {
+  const members = asList(set.sources).map((one) => (typeof one === 'string' ? { name: one, after: [] } : asFields(one)))
   const named = Object.fromEntries(members.map((one) => [String(one.name), one]))
   for (const [index, { name, after }] of members.entries()) {
-    mustExist([...path, 'sources', index], name, 'source', sources, report)
-    for (const other of list(after)) mustExist([...path, 'sources', index, 'after'], other, 'member', named, report)
+    checkReference([...path, 'sources', index], name, 'source', sources, report)
+    for (const other of asList(after)) checkReference([...path, 'sources', index, 'after'], other, 'member', named, report)
   }
-  for (const [index, check] of list(set.checks).entries())
+  for (const [index, check] of asList(set.checks).entries())
     for (const side of ['left', 'right'])
-      mustExist([...path, 'checks', index, side, 'source'], fields(fields(check)[side]).source, 'member', named, report)
-  const ordered = members.map(({ name, after }) => ({ name: String(name), after: list(after).map(String) }))
+      checkReference([...path, 'checks', index, side, 'source'], asFields(asFields(check)[side]).source, 'member', named, report)
+  const ordered = members.map(({ name, after }) => ({ name: String(name), after: asList(after).map(String) }))
   if (ordered.every(({ after }) => after.every((other) => Object.hasOwn(named, other)))) checkOrder(path, ordered, report)
-  checkCalendar([...path, 'schedule', 'calendar'], fields(set.schedule).calendar, report)
-  checkTimezone([...path, 'schedule', 'timezone'], fields(set.schedule).timezone, report)
+  checkCalendar([...path, 'schedule', 'calendar'], asFields(set.schedule).calendar, report)
+  checkTimezone([...path, 'schedule', 'timezone'], asFields(set.schedule).timezone, report)
 }
 
-function checkOrder(path: Path, members: { name: string; after: string[] }[], report: Report): void {
+function checkOrder(path: ConfigPath, members: { name: string; after: string[] }[], report: Report): void {
   try {
-    inOrder(members)
+    sortByDependencies(members)
   } catch (error) {
     report([...path, 'sources'], messageOf(error))
   }
 }
 
-function checkCalendars(source: Fields, at: (...rest: Path) => Path, report: Report): void {
-  for (const [name, schedule] of entries(source.schedules)) {
+function checkCalendars(source: Fields, at: (...rest: ConfigPath) => ConfigPath, report: Report): void {
+  for (const [name, schedule] of asEntries(source.schedules)) {
     checkCalendar(at('schedules', name, 'calendar'), schedule.calendar, report)
     checkTimezone(at('schedules', name, 'timezone'), schedule.timezone, report)
   }
-  const verify = fields(source.verify)
+  const verify = asFields(source.verify)
   for (const depth of ['read', 'restore']) checkCalendar(at('verify', depth), verify[depth], report)
 }
 
-function checkCalendar(path: Path, calendar: unknown, report: Report): void {
+function checkCalendar(path: ConfigPath, calendar: unknown, report: Report): void {
   if (typeof calendar !== 'string') return
   try {
     parseCalendar(calendar)
@@ -132,7 +132,7 @@ function checkCalendar(path: Path, calendar: unknown, report: Report): void {
   }
 }
 
-function checkTimezone(path: Path, timezone: unknown, report: Report): void {
+function checkTimezone(path: ConfigPath, timezone: unknown, report: Report): void {
   if (typeof timezone !== 'string') return
   try {
     new Intl.DateTimeFormat('en', { timeZone: timezone })
@@ -149,23 +149,23 @@ function checkSigning({ keyId, publicKeys }: Fields, report: Report): void {
   report(['signing', 'publicKeys'], `there is no public key for keyId "${keyId}"`)
 }
 
-function mustExist(path: Path, name: unknown, what: string, all: unknown, report: Report): void {
-  if (typeof name !== 'string' || Object.hasOwn(fields(all), name)) return
-  const known = Object.keys(fields(all))
+function checkReference(path: ConfigPath, name: unknown, what: string, all: unknown, report: Report): void {
+  if (typeof name !== 'string' || Object.hasOwn(asFields(all), name)) return
+  const known = Object.keys(asFields(all))
   report(
     path,
     `there is no ${what} "${name}";${didYouMean(name, known) || (known.length > 0 ? ` choose from ${known.join(', ')}` : ' there are none')}`,
   )
 }
 
-function fields(value: unknown): Fields {
+function asFields(value: unknown): Fields {
   return typeof value === 'object' && value !== null ? (value as Fields) : {}
 }
 
-function entries(value: unknown): [string, Fields][] {
-  return Object.entries(fields(value)).map(([key, entry]) => [key, fields(entry)])
+function asEntries(value: unknown): [string, Fields][] {
+  return Object.entries(asFields(value)).map(([key, entry]) => [key, asFields(entry)])
 }
 
-function list(value: unknown): unknown[] {
+function asList(value: unknown): unknown[] {
   return Array.isArray(value) ? value : []
 }

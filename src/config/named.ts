@@ -8,7 +8,7 @@ import type { Config, SourceConfig } from './schema.ts'
  * @param what - The noun for the error message, such as `source` or `set`.
  * @throws NOT_FOUND if the section has no such entry.
  */
-export function named<T>(what: string, all: Readonly<Record<string, T>>, name: string): T {
+export function getConfigEntry<T>(what: string, all: Readonly<Record<string, T>>, name: string): T {
   const found = Object.hasOwn(all, name) ? all[name] : undefined
   if (found !== undefined) return found
   throw new HoldfastError('NOT_FOUND', `There is no ${what} "${name}"; the configuration has ${Object.keys(all).join(', ') || 'none'}`, {
@@ -21,4 +21,4 @@ export function named<T>(what: string, all: Readonly<Record<string, T>>, name: s
  *
  * @throws NOT_FOUND if no source has this name.
  */
-export const sourceOf = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => named('source', sources, name)
+export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig => getConfigEntry('source', sources, name)

@@ -2,6 +2,6 @@
 import type { Config } from './schema.ts'
 
 /** Returns the age recipients that new data is encrypted for, including the break-glass key. */
-export function recipientsOf({ recipients, breakGlass }: Pick<Config['encryption'], 'recipients' | 'breakGlass'>): string[] {
+export function listRecipients({ recipients, breakGlass }: Pick<Config['encryption'], 'recipients' | 'breakGlass'>): string[] {
   return [...new Set(breakGlass === undefined ? recipients : [...recipients, breakGlass])]
 }

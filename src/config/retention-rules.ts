@@ -3,22 +3,25 @@ import { isDeepStrictEqual } from 'node:util'
 import { kindOfSchedule } from '../core/ids.ts'
 import type { RetentionRules } from '../core/retention.ts'
 import type { Config, SourceConfig } from './schema.ts'
-import { KEEP_LAST, retention as retentionSchema, usualRetention } from './schema/retention.ts'
+import { DEFAULT_KEEP_LAST, retention as retentionSchema, getDefaultRetention } from './schema/retention.ts'
 
-type Stated = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
+type RetentionSettings = Pick<SourceConfig, 'driver' | 'retention' | 'schedules'>
 
 /**
  * Returns the effective retention rules of a source in one repository. An entry in `retention.repositories` replaces the general, per-kind
  * and per-schedule rules.
  */
-export function retentionRules(source: Stated & { pitrWindow?: string }, repository: string): RetentionRules {
+export function resolveRetentionRules(source: RetentionSettings & { pitrWindow?: string }, repository: string): RetentionRules {
   const { retention, schedules, pitrWindow } = source
   const { repositories, kinds, ...general } = retention
-  const rules = repositories[repository] ?? { ...general, kinds: { ...marked(kinds, source), ...kindsOf(schedules) } }
-  const silent = rules.keepLast === undefined
+  const rules = repositories[repository] ?? {
+    ...general,
+    kinds: { ...markDriverDefaults(kinds, source), ...collectScheduleRules(schedules) },
+  }
+  const usesDefault = rules.keepLast === undefined
   return {
     ...rules,
-    ...(silent && { keepLast: KEEP_LAST, byDefault: true }),
+    ...(usesDefault && { keepLast: DEFAULT_KEEP_LAST, byDefault: true }),
     ...(pitrWindow !== undefined && { pitrWindow }),
   }
 }
@@ -27,9 +30,9 @@ export function retentionRules(source: Stated & { pitrWindow?: string }, reposit
  * Returns the retention rules that apply only by default, such as `retention.keepLast: 7`, by source name. Sources without such rules are
  * omitted.
  */
-export function rulesByDefault({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
+export function listDefaultRetentionRules({ sources }: Pick<Config, 'sources'>): Record<string, string[]> {
   const found = Object.entries(sources).map(([name, source]) => {
-    const { kinds = {}, ...general } = retentionRules(source, source.repository)
+    const { kinds = {}, ...general } = resolveRetentionRules(source, source.repository)
     const all = Object.entries({
       retention: general,
       ...Object.fromEntries(Object.entries(kinds).map(([kind, own]) => [`retention.kinds.${kind}`, own])),
@@ -40,13 +43,16 @@ export function rulesByDefault({ sources }: Pick<Config, 'sources'>): Record<str
 }
 
 /** Sets `byDefault` on the per-kind rules if the source's `retention` equals the default of its driver. */
-function marked(kinds: Stated['retention']['kinds'], { driver, retention }: Stated): RetentionRules['kinds'] {
-  if (!isDeepStrictEqual(retention, retentionSchema.parse(usualRetention(driver)))) return kinds
+function markDriverDefaults(
+  kinds: RetentionSettings['retention']['kinds'],
+  { driver, retention }: RetentionSettings,
+): RetentionRules['kinds'] {
+  if (!isDeepStrictEqual(retention, retentionSchema.parse(getDefaultRetention(driver)))) return kinds
   return Object.fromEntries(Object.entries(kinds).map(([kind, rules]) => [kind, { ...rules, byDefault: true }]))
 }
 
 /** Returns the rules that the schedules define, by kind of recovery point. Validation rejects a kind that is also in `retention.kinds`. */
-function kindsOf(schedules: Stated['schedules']): RetentionRules['kinds'] {
+function collectScheduleRules(schedules: RetentionSettings['schedules']): RetentionRules['kinds'] {
   const own = Object.entries(schedules).flatMap(([name, { retention: keepWithin, keepLast, daily, weekly, monthly, yearly }]) => {
     const kind = kindOfSchedule(name)
     const rules = { keepWithin, keepLast, daily, weekly, monthly, yearly }

@@ -4,7 +4,7 @@ import { HoldfastError } from '../core/errors.ts'
 import { hideSecret } from '../observability/redaction.ts'
 
 const REFERENCE = /\$\{([^}]*)\}/g
-const KNOWN = /^(env|file):(.+)$/
+const REFERENCE_PARTS = /^(env|file):(.+)$/
 
 /**
  * Replaces every `${env:NAME}` and `${file:/path}` in a value. A value without references is returned unchanged. The result is redacted
@@ -16,49 +16,50 @@ export async function resolveSecret(ref: string): Promise<string> {
   const parts: string[] = []
   let end = 0
   for (const found of ref.matchAll(REFERENCE)) {
-    parts.push(ref.slice(end, found.index), await lookUp(found[0], found[1] ?? ''))
+    parts.push(ref.slice(end, found.index), await resolveReference(found[0], found[1] ?? ''))
     end = found.index + found[0].length
   }
   if (ref.slice(end).includes('$' + '{'))
-    throw missing(ref.slice(ref.lastIndexOf('$')), 'the closing brace is missing', 'close the reference with }')
+    throw secretMissingError(ref.slice(ref.lastIndexOf('$')), 'the closing brace is missing', 'close the reference with }')
   const value = parts.join('') + ref.slice(end)
   hideSecret(value)
   return value
 }
 
 /** True if the value contains no secret reference, so every reader of the configuration can see it. */
-export function isLiteral(ref: string): boolean {
+export function isLiteralSecret(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
 
 /** True for keys that hold the user's SQL or commands, in which `${…}` is not a secret reference. */
-export const isOwnText = (key: string): boolean => ['checks', 'supervisor', 'fence'].includes(key)
+export const isVerbatimKey = (key: string): boolean => ['checks', 'supervisor', 'fence'].includes(key)
 
 /** Returns the value with `change` applied to the path of each `${file:…}` reference. */
 export const mapFileReferences = (ref: string, change: (path: string) => string): string =>
   ref.replace(REFERENCE, (whole: string, inner: string) => {
-    const [, kind, path] = KNOWN.exec(inner) ?? []
+    const [, kind, path] = REFERENCE_PARTS.exec(inner) ?? []
     return kind === 'file' && path ? `\${file:${change(path)}}` : whole
   })
 
-async function lookUp(reference: string, inner: string): Promise<string> {
-  const [, kind, name] = KNOWN.exec(inner) ?? []
-  if (!kind || !name) throw missing(reference, 'it is not a reference to a secret', `write ${example('env')} or ${example('file')}`)
-  const value = kind === 'env' ? process.env[name] : await contentOf(reference, name)
+async function resolveReference(reference: string, inner: string): Promise<string> {
+  const [, kind, name] = REFERENCE_PARTS.exec(inner) ?? []
+  if (!kind || !name)
+    throw secretMissingError(reference, 'it is not a reference to a secret', `write ${example('env')} or ${example('file')}`)
+  const value = kind === 'env' ? process.env[name] : await readSecretFile(reference, name)
   if (value === undefined)
-    throw missing(reference, 'there is no such environment variable', `set the environment variable ${name} for the worker`)
-  if (value === '') throw missing(reference, 'it is empty', `give ${name} a value`)
+    throw secretMissingError(reference, 'there is no such environment variable', `set the environment variable ${name} for the worker`)
+  if (value === '') throw secretMissingError(reference, 'it is empty', `give ${name} a value`)
   hideSecret(value)
   return value
 }
 
-async function contentOf(reference: string, path: string): Promise<string> {
+async function readSecretFile(reference: string, path: string): Promise<string> {
   try {
     // Editors and `echo` append a newline that is not part of the secret.
     return (await readFile(path, 'utf8')).replace(/\r?\n$/, '')
   } catch (error) {
     const code = (error as NodeJS.ErrnoException).code
-    throw missing(
+    throw secretMissingError(
       reference,
       code === 'ENOENT' ? 'there is no such file' : `the file cannot be read (${code})`,
       `make ${path} readable for the user that the worker runs as`,
@@ -66,7 +67,7 @@ async function contentOf(reference: string, path: string): Promise<string> {
   }
 }
 
-function missing(reference: string, why: string, next: string): HoldfastError {
+function secretMissingError(reference: string, why: string, next: string): HoldfastError {
   return new HoldfastError('SECRET_MISSING', `Cannot read the secret ${reference}: ${why}`, { object: reference, next })
 }
 

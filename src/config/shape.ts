@@ -1,10 +1,10 @@
 /** The schema as plain data: what may stand at a place of the configuration. */
 import { z } from 'zod'
 import { configSchema } from './schema.ts'
-import type { Path } from './problem.ts'
+import type { ConfigPath } from './problem.ts'
 
 /** The subset of JSON Schema that zod generates for the configuration. */
-export interface Shape {
+export interface JsonSchemaNode {
   type?: string
   description?: string
   default?: unknown
@@ -14,37 +14,37 @@ export interface Shape {
   pattern?: string
   minimum?: number
   maximum?: number
-  properties?: Record<string, Shape>
+  properties?: Record<string, JsonSchemaNode>
   required?: string[]
-  additionalProperties?: Shape | boolean
-  propertyNames?: Shape
-  items?: Shape
-  oneOf?: Shape[]
-  anyOf?: Shape[]
+  additionalProperties?: JsonSchemaNode | boolean
+  propertyNames?: JsonSchemaNode
+  items?: JsonSchemaNode
+  oneOf?: JsonSchemaNode[]
+  anyOf?: JsonSchemaNode[]
 }
 
 /** Returns the JSON Schema of holdfast.yaml as it is written: keys with a default are optional. */
-export function configShape(): Shape {
-  return z.toJSONSchema(configSchema, { io: 'input' }) as Shape
+export function buildConfigJsonSchema(): JsonSchemaNode {
+  return z.toJSONSchema(configSchema, { io: 'input' }) as JsonSchemaNode
 }
 
 /** Returns the schemas that apply at the path. There are several if `value` does not select one variant of a union. */
-export function shapesAt(path: Path, value: unknown): Shape[] {
-  let shapes = variants(configShape(), value)
+export function findSchemasAt(path: ConfigPath, value: unknown): JsonSchemaNode[] {
+  let shapes = selectVariants(buildConfigJsonSchema(), value)
   let here = value
   for (const word of path) {
     here = isObject(here) || Array.isArray(here) ? (here as Record<string | number, unknown>)[word] : undefined
     const next = here
-    shapes = shapes.flatMap((shape) => step(shape, word)).flatMap((shape) => variants(shape, next))
+    shapes = shapes.flatMap((shape) => findChildSchema(shape, word)).flatMap((shape) => selectVariants(shape, next))
   }
   return shapes
 }
 
 /** Returns the keys that are valid at the path. */
-export function keysAt(path: Path, value: unknown): string[] {
+export function listKeysAt(path: ConfigPath, value: unknown): string[] {
   return [
     ...new Set(
-      shapesAt(path, value).flatMap((shape) => [
+      findSchemasAt(path, value).flatMap((shape) => [
         ...Object.keys(shape.properties ?? {}),
         ...((shape.propertyNames?.enum ?? []) as string[]),
       ]),
@@ -52,13 +52,13 @@ export function keysAt(path: Path, value: unknown): string[] {
   ]
 }
 
-function step(shape: Shape, word: string | number): Shape[] {
+function findChildSchema(shape: JsonSchemaNode, word: string | number): JsonSchemaNode[] {
   const next = typeof word === 'number' ? shape.items : (shape.properties?.[word] ?? shape.additionalProperties)
   return typeof next === 'object' ? [next] : []
 }
 
 // Selects the variants of a union whose constant, such as `type: s3`, matches the value. Returns all variants if none matches.
-function variants(shape: Shape, value: unknown): Shape[] {
+function selectVariants(shape: JsonSchemaNode, value: unknown): JsonSchemaNode[] {
   const all = shape.oneOf ?? shape.anyOf
   if (!all) return [shape]
   const fitting = all.filter((one) =>

@@ -1,5 +1,5 @@
 /** What a worker signs with, by its configuration. */
-import { createSigner, publicKeyOfPem, type Signer } from '../catalog/signing.ts'
+import { createSigner, derivePublicKey, type Signer } from '../catalog/signing.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { readKeyFile } from './key-files.ts'
 import type { Config } from './schema.ts'
@@ -13,7 +13,7 @@ import type { Config } from './schema.ts'
 export async function openSigner({ keyId, privateKeyFile: file, publicKeys }: Config['signing']): Promise<Signer | undefined> {
   if (!file) return undefined
   const privateKeyPem = await readKeyFile('signing key', file)
-  const own = Buffer.from(publicKeyOfPem(privateKeyPem, { keyId, file }), 'base64')
+  const own = Buffer.from(derivePublicKey(privateKeyPem, { keyId, file }), 'base64')
   if (own.equals(Buffer.from(publicKeys[keyId] ?? '', 'base64'))) return createSigner({ keyId, privateKeyPem, file })
   throw new HoldfastError('CONFIG_INVALID', `${file} is not the private key of "${keyId}" in signing.publicKeys`, {
     object: keyId,

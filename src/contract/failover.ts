@@ -4,10 +4,10 @@
  */
 
 /** The operation on a failover group. `rebuild` leaves the current primary running and makes the other site its standby. */
-export type PairMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
+export type FailoverMode = 'planned' | 'unplanned' | 'failback' | 'rebuild'
 
 /** The plan of a failover or failback. It is computed at the start, shown for approval, and then executed unchanged. */
-export interface PairPlan {
+export interface FailoverPlan {
   group: string
   epoch: number
   /** `from` and `to` are site names. */
@@ -74,16 +74,16 @@ export interface TrafficSummary {
   previous: unknown[]
 }
 /** The first successful write on the new primary, and the results of the group's checks. */
-export interface GoodWrite {
+export interface FirstWriteSummary {
   at: string
   site: string
   checks: { name: string; ok: boolean; detail: string }[]
 }
 
 /** The phases of a failover, in order. */
-export const PHASES = ['detect', 'approval', 'fence', 'drain', 'promote', 'traffic', 'firstGoodWrite'] as const
+export const FAILOVER_PHASES = ['detect', 'approval', 'fence', 'drain', 'promote', 'traffic', 'firstGoodWrite'] as const
 /** Duration of each phase, in seconds. */
-export type Phases = Record<(typeof PHASES)[number], number>
+export type PhaseDurations = Record<(typeof FAILOVER_PHASES)[number], number>
 
 /** The report of a completed failover. */
 export interface FailoverReport {
@@ -95,14 +95,14 @@ export interface FailoverReport {
   rtoSeconds: number
   /** Set if the group configures a recovery time objective. */
   rtoObjective?: { seconds: number; met: boolean }
-  phases: Phases
+  phases: PhaseDurations
   fence: FenceSummary
   fenceProven: boolean
   drain: DrainSummary
   promote: PromoteSummary
   /** Upper bound of the data loss, as far as it is known without reading the old primary's data. */
   loss: { zero: boolean; boundBytes?: number; lastCanary?: string; text: string }
-  firstGoodWrite: GoodWrite
+  firstGoodWrite: FirstWriteSummary
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
   approvals: string[]

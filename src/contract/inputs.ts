@@ -3,7 +3,7 @@
  * connection strings.
  */
 import { z } from 'zod'
-import { POINT_KINDS, PROOF_DEPTHS } from './vocabulary.ts'
+import { POINT_KINDS, VERIFICATION_DEPTHS } from './vocabulary.ts'
 
 const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
 const group = z.string().min(1, 'use the name of a group in failoverGroups of holdfast.yaml, like orders')
@@ -41,21 +41,21 @@ export const pitrTarget = z
 export type PitrTarget = z.infer<typeof pitrTarget>
 
 /** The kinds that a backup can have. `adopted` is reserved for imported backups. */
-const kindToTake = z.enum(POINT_KINDS).exclude(['adopted'])
+const backupKind = z.enum(POINT_KINDS).exclude(['adopted'])
 
 export const backupInput = z.strictObject({
   source,
-  kind: kindToTake.default('manual'),
+  kind: backupKind.default('manual'),
   tags: z.array(z.string()).default([]),
   description: z.string().optional(),
   schemaVersion: z.union([z.string(), z.number()]).optional(),
-  verify: z.enum(PROOF_DEPTHS).optional().describe('verify it right away, to this depth'),
+  verify: z.enum(VERIFICATION_DEPTHS).optional().describe('verify it right away, to this depth'),
 })
-export const backupWhenDueInput = z.strictObject({ source, kind: kindToTake.default('snapshot') })
+export const backupWhenDueInput = z.strictObject({ source, kind: backupKind.default('snapshot') })
 export const verifyRestoreInput = z.strictObject({
   source,
   recoveryPoint: pointRef.default('latest'),
-  depth: z.enum(PROOF_DEPTHS).default('full'),
+  depth: z.enum(VERIFICATION_DEPTHS).default('full'),
   keep: z.boolean().default(false),
   repository,
   thaw: z.boolean().default(false).describe('retrieve the recovery point from an archive storage class first, which takes hours'),
@@ -94,7 +94,7 @@ export const pitrInput = z.strictObject({
 })
 export const backupSetInput = z.strictObject({
   set: z.string().min(1, 'use the name of a set in holdfast.yaml, like everything'),
-  kind: kindToTake.default('manual'),
+  kind: backupKind.default('manual'),
 })
 export const recoverSiteInput = z.strictObject({
   set: z.string().min(1, 'use the name of a set in holdfast.yaml, like everything'),
@@ -189,7 +189,7 @@ export const holdInput = z.strictObject({
   actor: person,
   reason,
 })
-export const adoptInput = z.strictObject({
+export const importInput = z.strictObject({
   source,
   from: z.array(z.string().min(1)).default([]).describe('files and folders on the host of the source; empty for postgres-physical'),
   dryRun: z.boolean().default(false),
@@ -211,7 +211,7 @@ export type BackupSetInput = z.input<typeof backupSetInput>
 export type VerifyRestoreInput = z.infer<typeof verifyRestoreInput>
 export type RestoreInput = z.infer<typeof restoreInput>
 /** The restore options that are passed to the driver: which parts, the destination, the mode and the replay target. */
-export type RestoreChoice = Pick<RestoreInput, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
+export type RestoreInputOptions = Pick<RestoreInput, 'parts' | 'tables' | 'into' | 'mode' | 'to' | 'toSequence'>
 export type PitrInput = z.infer<typeof pitrInput>
 export type FailoverInput = z.infer<typeof failoverInput>
 export type FailbackInput = z.infer<typeof failbackInput>
@@ -221,7 +221,7 @@ export type DiscardInput = z.infer<typeof discardInput>
 export type CopyBackInput = z.infer<typeof copyBackInput>
 export type CopyPointsInput = z.input<typeof copyPointsInput>
 export type RetentionInput = z.infer<typeof retentionInput>
-export type AdoptInput = z.input<typeof adoptInput>
+export type ImportInput = z.input<typeof importInput>
 export type DeleteInput = z.infer<typeof deleteInput>
 export type RotateKeysInput = z.input<typeof rotateKeysInput>
 export type NotifyInput = z.input<typeof notifyInput>
@@ -329,7 +329,7 @@ export const WORKFLOWS = {
   },
   adopt: {
     about: 'Import backups that were taken before Holdfast',
-    schema: adoptInput,
+    schema: importInput,
     example: { source: 'orders', from: ['/var/backups/orders'], requestedBy: 'ana' },
   },
   rotateKeys: {

@@ -6,26 +6,26 @@ export const actionInput = z.strictObject({ actor: z.string().min(1), reason: z.
 export const approveInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), planHash: z.string().min(1) })
 export const stepInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), step: z.string().min(1) })
 export const attestInput = z.strictObject({ actor: z.string().min(1), reason: z.string().min(1), secondPerson: z.string().min(1) })
-export type Action = z.infer<typeof actionInput>
+export type OperatorActionInput = z.infer<typeof actionInput>
 export type Approval = z.infer<typeof approveInput>
 export type StepAction = z.infer<typeof stepInput>
 /** The statement of two people that an unreachable primary accepts no writes. */
 export type Attestation = z.infer<typeof attestInput>
 
 /** The response to every accepted update. */
-export interface Answer {
+export interface UpdateResponse {
   accepted: true
   message: string
 }
 
-export const approve = defineUpdate<Answer, [Approval]>('approve')
-export const reject = defineUpdate<Answer, [Action]>('reject')
-export const pause = defineUpdate<Answer, [Action]>('pause')
-export const resume = defineUpdate<Answer, [Action]>('resume')
-export const retryStep = defineUpdate<Answer, [StepAction]>('retryStep')
-export const skipStep = defineUpdate<Answer, [StepAction]>('skipStep')
-export const abort = defineUpdate<Answer, [Action]>('abort')
-export const attestFenced = defineUpdate<Answer, [Attestation]>('attestFenced')
+export const approve = defineUpdate<UpdateResponse, [Approval]>('approve')
+export const reject = defineUpdate<UpdateResponse, [OperatorActionInput]>('reject')
+export const pause = defineUpdate<UpdateResponse, [OperatorActionInput]>('pause')
+export const resume = defineUpdate<UpdateResponse, [OperatorActionInput]>('resume')
+export const retryStep = defineUpdate<UpdateResponse, [StepAction]>('retryStep')
+export const skipStep = defineUpdate<UpdateResponse, [StepAction]>('skipStep')
+export const abort = defineUpdate<UpdateResponse, [OperatorActionInput]>('abort')
+export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestFenced')
 
 /** The input schema and help text of each operator action, by update name. */
 export const UPDATES = {
@@ -102,7 +102,7 @@ export interface LockView {
 export const lockQuery = defineQuery<LockView>('holder')
 
 /** The outcome fields that workflow results share. */
-export interface Ended {
+export interface RunCompletion {
   outcome: 'success' | 'degraded'
   /** The reason why the audit record could not be written, if so. */
   recordMissing?: string

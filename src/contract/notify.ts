@@ -47,7 +47,7 @@ export interface IncidentText {
 }
 
 /** One occurrence of an incident, from its first message to its last. */
-export interface Thread {
+export interface IncidentThread {
   /** The subject, such as `source/orders`. It is the same for every occurrence. */
   id: string
   /** Unique to this occurrence. All messages of the thread include it. */
@@ -71,7 +71,9 @@ export interface Thread {
 }
 
 /** One notification for one channel. */
-export interface Message extends IncidentText, Pick<Thread, 'id' | 'key' | 'severity' | 'customers' | 'title' | 'openedAt' | 'endedAt'> {
+export interface NotificationMessage
+  extends IncidentText,
+    Pick<IncidentThread, 'id' | 'key' | 'severity' | 'customers' | 'title' | 'openedAt' | 'endedAt'> {
   channel: string
   event: 'opened' | 'changed' | 'ended'
   /** True for the first message of its thread on this channel. */
@@ -84,7 +86,7 @@ export interface Message extends IncidentText, Pick<Thread, 'id' | 'key' | 'seve
 }
 
 /** A backup status for a source's `ping` URL, at a monitoring service such as Healthchecks. */
-export interface Ping {
+export interface BackupPing {
   source: string
   signal: 'start' | 'success' | 'fail'
   /** The value to store in `pinged` after delivery. */
@@ -92,7 +94,7 @@ export interface Ping {
 }
 
 /** A message or ping that was not delivered, or was delivered only in part. */
-export interface Unsent {
+export interface DeliveryFailure {
   /** The channel, or the target of the ping. */
   to: string
   /** Title of the message. */
@@ -103,21 +105,21 @@ export interface Unsent {
 }
 
 /** The state that one `notify` run passes to the next. */
-export interface Watch {
+export interface NotifyState {
   /** When monitoring began. Incidents that ended before this time are not reported. */
   since: string
-  threads: Thread[]
+  threads: IncidentThread[]
   /** For incidents that are reported even after they have ended: the end time of the last occurrence, by incident ID. */
   ended: Record<string, string>
   /** The last run and status that were pinged, by source name. */
   pinged: Record<string, string>
-  unsent: Unsent[]
+  unsent: DeliveryFailure[]
 }
 
 /** The messages, pings and heartbeat to send now, with the updated state. */
-export interface Due {
-  watch: Watch
-  messages: Message[]
-  pings: Ping[]
+export interface PendingNotifications {
+  watch: NotifyState
+  messages: NotificationMessage[]
+  pings: BackupPing[]
   heartbeat: boolean
 }

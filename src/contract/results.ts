@@ -1,14 +1,14 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
-import type { LogPlan } from '../core/log-expiry.ts'
-import type { Omission, ProofDepth } from '../core/records.ts'
+import type { LogPrunePlan } from '../core/log-expiry.ts'
+import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
 import type { TransitionPlan } from '../core/transitions.ts'
 import type { ErrorCode } from '../core/errors.ts'
-import type { FailbackReport, FailoverReport, PairPlan, StandbyReport } from './failover.ts'
+import type { FailbackReport, FailoverReport, FailoverPlan, StandbyReport } from './failover.ts'
 import type { PitrTarget, WorkflowType } from './inputs.ts'
-import type { Ended } from './messages.ts'
-import type { Watch } from './notify.ts'
+import type { RunCompletion } from './messages.ts'
+import type { NotifyState } from './notify.ts'
 
 /** The result of one backup. */
 export interface BackupResult {
@@ -29,11 +29,11 @@ export interface BackupResult {
   /** The repositories that now have a replica of the recovery point. */
   copies?: string[]
   /** Data that retention deleted after this backup, one entry per repository. Absent if nothing was deleted. */
-  pruned?: Pruned[]
+  pruned?: PruneSummary[]
 }
 
 /** Data that one retention run deleted. */
-export interface Pruned {
+export interface PruneSummary {
   /** Absent for the source's own repository. */
   repository?: string
   recoveryPoints: { id: string; reason: string }[]
@@ -54,7 +54,7 @@ export interface VerificationResult {
   ok: boolean
   source: string
   id: string
-  depth: ProofDepth
+  depth: VerificationDepth
   seconds: number
   /** Total number of checks. */
   assertions: number
@@ -91,7 +91,7 @@ export interface RestoreReport {
   oid?: string
   bytes: number
   /** Set if the restore was limited to these tables. */
-  tables?: TableBack[]
+  tables?: RestoredTable[]
   safetyBackup?: string
   keptAs?: string
   /** Information and follow-up actions for the operator. */
@@ -111,7 +111,7 @@ export interface ReplayEnd {
 }
 
 /** A table in a restored instance, with the command that copies its rows back into the live database. */
-export interface TableBack {
+export interface RestoredTable {
   name: string
   rows: number
   copyBack: string
@@ -152,7 +152,7 @@ export interface RecoveryReport {
   connection: string
   database: string
   /** The requested tables. */
-  tables: TableBack[]
+  tables: RestoredTable[]
   notes?: string[]
   /** Describes requested data that the new instance does not contain. */
   warnings?: string[]
@@ -205,9 +205,9 @@ export interface DiscardResult {
 }
 
 /** The result of replication to one repository. */
-export interface CopiesMade {
+export interface ReplicationSummary {
   /** Data that retention deleted in that repository afterwards. */
-  pruned?: Pruned[]
+  pruned?: PruneSummary[]
   to: string
   copied: string[]
   /** Number of bytes transferred. */
@@ -224,13 +224,13 @@ export interface CopiesMade {
 /** The result of replicating one source to its replica repositories. */
 export interface CopyReport {
   source: string
-  copies: CopiesMade[]
+  copies: ReplicationSummary[]
   /** Warnings about data that was not replicated. The next run retries it. */
   warnings: string[]
 }
 
 /** Objects that were moved to another storage class. */
-export interface Moved {
+export interface TransitionSummary {
   objects: number
   bytes: number
   /** Number of objects that stay in their storage class until their object lock expires. */
@@ -273,13 +273,13 @@ export interface RetentionReport {
   /** Recovery points that are old enough for another storage class are listed in `move`, or in `stay` if they must remain readable. */
   move?: TransitionPlan['move']
   stay?: TransitionPlan['stay']
-  moved?: Moved
+  moved?: TransitionSummary
   /** The recovery window, such as `7d`. Older WAL may be pruned. */
   pitrWindow?: string
   archive?: ArchiveExpiry
   /** The `holdfast wal-push` archives that have a retention period. `logs` has the pruning plan of each. */
   keepLogs?: { archive: string; keep: string }[]
-  logs?: LogPlan[]
+  logs?: LogPrunePlan[]
   /** The retention period of the engine's snapshots on the source host. */
   keepSnapshots?: string
   snapshots?: SnapshotExpiry
@@ -297,7 +297,7 @@ export interface ImportedBackup {
 }
 
 /** The result of importing existing backups. */
-export interface AdoptResult {
+export interface ImportResult {
   source: string
   dryRun: boolean
   adopted: ImportedBackup[]
@@ -312,7 +312,7 @@ export interface AdoptResult {
 }
 
 /** The oldest recovery point that a key check decrypted, and how much of it was read. */
-export interface OldestOpened {
+export interface DecryptionCheck {
   /** Absent if the repository has no readable recovery point that Holdfast encrypted. */
   point?: string
   part?: string
@@ -323,10 +323,10 @@ export interface OldestOpened {
 }
 
 /** The result of the key check for one source. */
-export interface KeyCheck extends OldestOpened {
+export interface KeyCheck extends DecryptionCheck {
   source: string
   /** The result for each replica repository, which may have older recovery points. */
-  copies?: ({ repository: string } & OldestOpened)[]
+  copies?: ({ repository: string } & DecryptionCheck)[]
 }
 
 /** The result of key rotation for one source. */
@@ -348,30 +348,30 @@ export interface RotationReport {
 
 /** The result type of each workflow, by workflow type. */
 export interface WorkflowResults {
-  backup: BackupResult & Ended
+  backup: BackupResult & RunCompletion
   backupWhenDue: { due: boolean; detail: string; backup?: string }
-  backupSet: BackupSetResult & Ended
-  verifyRestore: VerificationResult & Ended
-  restore: RestoreReport & Ended
-  pointInTimeRecovery: RecoveryReport & Ended
-  copyBack: CopyBackResult & Ended
-  recoverSite: SiteRecoveryResult & Ended
-  rebuildProjection: ProjectionResult & Ended
-  migrate: MigrationResult & Ended
+  backupSet: BackupSetResult & RunCompletion
+  verifyRestore: VerificationResult & RunCompletion
+  restore: RestoreReport & RunCompletion
+  pointInTimeRecovery: RecoveryReport & RunCompletion
+  copyBack: CopyBackResult & RunCompletion
+  recoverSite: SiteRecoveryResult & RunCompletion
+  rebuildProjection: ProjectionResult & RunCompletion
+  migrate: MigrationResult & RunCompletion
   discardInstance: DiscardResult
-  failover: FailoverReport & Ended
-  failback: FailbackReport & Ended
-  rebuildStandby: StandbyReport & Ended
-  evaluateReadiness: PairPlan & { ready: boolean }
-  copyPoints: CopyReport & Ended
+  failover: FailoverReport & RunCompletion
+  failback: FailbackReport & RunCompletion
+  rebuildStandby: StandbyReport & RunCompletion
+  evaluateReadiness: FailoverPlan & { ready: boolean }
+  copyPoints: CopyReport & RunCompletion
   /** One report per source. */
   retention: RetentionReport[]
-  deleteRecoveryPoint: RetentionReport & Ended
+  deleteRecoveryPoint: RetentionReport & RunCompletion
   holdRecoveryPoint: { source: string; recoveryPoint: string; held: boolean }
-  adopt: AdoptResult & Ended
-  rotateKeys: { sources: RotationReport[] } & Ended
-  checkKeys: { sources: KeyCheck[] } & Ended
-  notify: Watch & Pick<Ended, 'outcome'>
+  adopt: ImportResult & RunCompletion
+  rotateKeys: { sources: RotationReport[] } & RunCompletion
+  checkKeys: { sources: KeyCheck[] } & RunCompletion
+  notify: NotifyState & Pick<RunCompletion, 'outcome'>
   walSwitch: { segment: string }
 }
 

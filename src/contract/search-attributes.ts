@@ -12,4 +12,4 @@ export const SEARCH_ATTRIBUTES = {
 } as const
 
 /** The value of the `outcome` attribute. A run in which an optional part failed is `degraded`, never `success`. */
-export type Outcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'
+export type RunOutcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skipped' | 'awaiting-operator' | 'running'

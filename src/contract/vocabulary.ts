@@ -1,6 +1,6 @@
 /** Constants that clients, workers and workflows share: task queues, priorities and roles. */
 export { POINT_KINDS } from '../core/ids.ts'
-export { PROOF_DEPTHS } from '../core/records.ts'
+export { VERIFICATION_DEPTHS } from '../core/records.ts'
 
 /** The task queue for workflows and lightweight activities. */
 export const CONTROL_QUEUE = 'holdfast'
@@ -19,7 +19,7 @@ export const hostOfQueue = (queue: string): string | undefined =>
  */
 export const PRIORITY = { failover: 6, rebuild: 6, restore: 5, migrate: 4, backup: 3, verify: 2, copy: 1, retention: 1 } as const
 /** A kind of operation, which determines its priority. */
-export type Work = keyof typeof PRIORITY
+export type OperationKind = keyof typeof PRIORITY
 
 /** Roles for the web UI, the API and agents. Each role includes the permissions of the roles before it. */
 export const ROLES = ['viewer', 'operator', 'approver', 'admin'] as const

@@ -2,10 +2,10 @@
 import { messageOf } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { runAsOwner } from './as-owner.ts'
-import { type Sessions, valuesOf } from './sessions.ts'
-import type { Table } from './tables.ts'
+import { type TableRestoreSessions, queryColumn } from './sessions.ts'
+import type { TableInfo } from './tables.ts'
 
-const UNVALIDATED = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
+const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
   from pg_constraint k join pg_class c on c.oid = conrelid
   where contype = 'c' and not convalidated and coninhcount = 0 and to_jsonb(k) ->> 'conenforced' is distinct from 'false'
     and conrelid = any($1::regclass[]) order by 1, 2`
@@ -16,9 +16,10 @@ const UNVALIDATED = `select conrelid::regclass::text as table, quote_ident(conna
  *
  * @returns A warning for each failure, with the statement to retry.
  */
-export async function validateChecks(live: Client, { tree }: Table): Promise<string[]> {
+export async function validateCheckConstraints(live: Client, { tree }: TableInfo): Promise<string[]> {
   const warnings: string[] = []
-  for (const { table, name, owner } of (await live.query<{ table: string; name: string; owner: string }>(UNVALIDATED, [tree])).rows) {
+  for (const { table, name, owner } of (await live.query<{ table: string; name: string; owner: string }>(UNVALIDATED_CHECKS_SQL, [tree]))
+    .rows) {
     const validate = `alter table ${table} validate constraint ${name}`
     try {
       await live.query('begin')
@@ -36,13 +37,13 @@ export async function validateChecks(live: Client, { tree }: Table): Promise<str
  * Returns statements that add the NOT VALID check constraints that a partition inherits from its parent. pg_dump omits them, but ATTACH
  * PARTITION requires them, with the same validity as in the live parent.
  */
-export async function inheritedChecks({ restored, live }: Sessions, { name }: Table): Promise<string[]> {
+export async function buildInheritedCheckSql({ restored, live }: TableRestoreSessions, { name }: TableInfo): Promise<string[]> {
   const { rows } = await restored.query<{ parent: string; check: string }>(
     `select inhparent::regclass::text as parent, conname as check from pg_constraint join pg_inherits on inhrelid = conrelid
      join pg_class c on c.oid = conrelid where conrelid = $1::regclass and relispartition and contype = 'c' and not convalidated and not conislocal`,
     [name],
   )
-  return valuesOf(
+  return queryColumn(
     live,
     `select format('alter table %s add constraint %I %s', $1::text, conname, pg_get_constraintdef(oid)) from pg_constraint
      where conrelid = to_regclass($2) and conname = any($3::name[])`,

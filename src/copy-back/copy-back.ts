@@ -1,23 +1,23 @@
 /** Entry points that preview and perform the copy of tables from a restored instance into the live database. */
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { quoted } from '../core/shell.ts'
+import { doubleQuote } from '../core/shell.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { NO_EVENT_TRIGGERS } from '../drivers/postgres-common/session.ts'
-import { validateChecks } from './checks.ts'
-import { definitionsFor, type Dumper } from './definitions.ts'
+import { validateCheckConstraints } from './checks.ts'
+import { buildTableDdl, type SchemaDumpOptions } from './definitions.ts'
 import { addForeignKeys } from './foreign-keys.ts'
-import { type Naming, planFor, requireOwner } from './plan.ts'
-import type { Databases } from './preview.ts'
-import { committedResult, writeReceipt } from './receipt.ts'
-import { type RowsToCopy, rowsToCopy, type StagedRows, stageRows } from './rows.ts'
+import { type NewTableNaming, planTableRestore, requireOwnerPrivileges } from './plan.ts'
+import type { TableRestoreDatabases } from './preview.ts'
+import { findCommittedResult, writeReceipt } from './receipt.ts'
+import { type RowsToCopy, selectRowsToCopy, type StagedRows, stageRows } from './rows.ts'
 import { advanceSequences } from './sequences.ts'
-import { asSuperuser, type Sessions, valuesOf, withLive, withRestored } from './sessions.ts'
-import { requireSpace } from './space.ts'
-import { findTable, type Table } from './tables.ts'
-import { type Copied, INTO, type Prepared, writeTables } from './write.ts'
+import { toSuperuserConnection, type TableRestoreSessions, queryColumn, withLiveSession, withRestoredSession } from './sessions.ts'
+import { requireLiveDiskSpace } from './space.ts'
+import { findTable, type TableInfo } from './tables.ts'
+import { type CopiedTables, INTO_HINT, type PreparedTable, writeTables } from './write.ts'
 
-export interface CopyBackOrder extends Databases, Naming, Dumper {
+export interface CopyTablesOptions extends TableRestoreDatabases, NewTableNaming, SchemaDumpOptions {
   /** Table names as the user typed them. */
   tables: readonly string[]
   /** Set if only these tables were restored. All other tables are empty in the restored instance. */
@@ -38,25 +38,27 @@ export interface CopyBackOrder extends Databases, Naming, Dumper {
  * @throws SOURCE_UNFIT if the live database rejects the change.
  * @throws SPACE_SHORT if the live server has too little disk space.
  */
-export async function copyTablesBack(given: CopyBackOrder): Promise<Copied> {
-  const order = { ...given, restored: await asSuperuser(given.restored) }
-  return withRestored(order.restored, order.signal, async (restored) =>
-    withLive(await order.live(), order.signal, async (live) => {
+export async function copyTablesBack(given: CopyTablesOptions): Promise<CopiedTables> {
+  const options = { ...given, restored: await toSuperuserConnection(given.restored) }
+  return withRestoredSession(options.restored, options.signal, async (restored) =>
+    withLiveSession(await options.live(), options.signal, async (live) => {
       const sessions = { restored, live }
-      const tables = await chosenTables(restored, order)
-      const copied = (await committedResult<Copied>(live, order.receipt)) ?? (await write(sessions, tables, order).catch(refusal(order)))
+      const tables = await resolveTables(restored, options)
+      const copied =
+        (await findCommittedResult<CopiedTables>(live, options.receipt)) ??
+        (await planAndWrite(sessions, tables, options).catch(rethrowDatabaseError(options)))
       const recreated = tables.filter(({ name }) => copied.tables.some((one) => one.name === name && one.way === 'recreate'))
       for (const table of recreated)
-        copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateChecks(live, table)))
-      for (const table of recreated) copied.warnings.push(...(await lostDependents(live, table, order.restored)))
+        copied.warnings.push(...(await addForeignKeys(sessions, table)), ...(await validateCheckConstraints(live, table)))
+      for (const table of recreated) copied.warnings.push(...(await warnAboutLostDependents(live, table, options.restored)))
       return copied
     }),
   )
 }
 
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
-async function chosenTables(restored: Client, { tables: names, restoredTables }: CopyBackOrder): Promise<Table[]> {
-  const found = new Map<string, Table>()
+async function resolveTables(restored: Client, { tables: names, restoredTables }: CopyTablesOptions): Promise<TableInfo[]> {
+  const found = new Map<string, TableInfo>()
   for (const name of names) {
     const table = await findTable(restored, name)
     if (!table || restoredTables?.includes(table.name) === false)
@@ -67,7 +69,7 @@ async function chosenTables(restored: Client, { tables: names, restoredTables }:
     found.set(table.name, table)
   }
   for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)
-  const take = (name: string): Table[] => {
+  const take = (name: string): TableInfo[] => {
     const table = found.get(name)
     found.delete(name)
     return table ? [...table.references.flatMap(take), table] : []
@@ -75,60 +77,64 @@ async function chosenTables(restored: Client, { tables: names, restoredTables }:
   return [...found.keys()].flatMap(take)
 }
 
-async function write(sessions: Sessions, tables: readonly Table[], order: CopyBackOrder): Promise<Copied> {
+async function planAndWrite(
+  sessions: TableRestoreSessions,
+  tables: readonly TableInfo[],
+  options: CopyTablesOptions,
+): Promise<CopiedTables> {
   const { live } = sessions
-  const { triggers } = order
-  const [isSuperuser = false] = await valuesOf<boolean>(live, `select current_setting('is_superuser') = 'on'`)
-  const planned: (Omit<Prepared, 'rows'> & { wanted: RowsToCopy[] })[] = []
+  const { triggers } = options
+  const [isSuperuser = false] = await queryColumn<boolean>(live, `select current_setting('is_superuser') = 'on'`)
+  const planned: (Omit<PreparedTable, 'rows'> & { wanted: RowsToCopy[] })[] = []
   for (const table of tables) {
-    const plan = await planFor(live, table, order)
-    await requireOwner(live, plan)
+    const plan = await planTableRestore(live, table, options)
+    await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
       throw new HoldfastError('SOURCE_UNFIT', `Cannot switch off the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
         object: table.name,
-        next: `leave --no-triggers out. ${INTO}`,
+        next: `leave --no-triggers out. ${INTO_HINT}`,
       })
-    planned.push({ plan, ...(await definitionsFor(sessions, plan, order)), wanted: await rowsToCopy(sessions, plan) })
+    planned.push({ plan, ...(await buildTableDdl(sessions, plan, options)), wanted: await selectRowsToCopy(sessions, plan) })
   }
   const everything = planned.flatMap(({ wanted }) => wanted)
-  if (isSuperuser) await requireSpace(sessions, everything)
+  if (isSuperuser) await requireLiveDiskSpace(sessions, everything)
   // Up to this line, the live database was only read.
   if (isSuperuser || !triggers) await live.query(NO_EVENT_TRIGGERS)
-  const all: Prepared[] = []
+  const all: PreparedTable[] = []
   for (const { wanted, ...table } of planned) {
     const rows: StagedRows[] = []
     for (const one of wanted) rows.push(await stageRows(sessions, one))
     all.push({ ...table, rows })
   }
   for (const { plan } of all) await advanceSequences(sessions, plan)
-  const beforeCommit = async (copied: Copied) => {
-    await order.beforeCommit()
-    await writeReceipt(live, order.receipt, copied)
+  const beforeCommit = async (copied: CopiedTables) => {
+    await options.beforeCommit()
+    await writeReceipt(live, options.receipt, copied)
   }
   return writeTables(live, all, { isSuperuser, triggers, beforeCommit })
 }
 
-async function lostDependents(live: Client, { name, dependents }: Table, restored: string): Promise<string[]> {
+async function warnAboutLostDependents(live: Client, { name, dependents }: TableInfo, restored: string): Promise<string[]> {
   const present = (await findTable(live, name))?.dependents ?? []
   const lost = dependents.filter((one) => !present.includes(one))
   if (lost.length === 0) return []
-  const print = `pg_dump --schema-only ${quoted(restored)}`
+  const print = `pg_dump --schema-only ${doubleQuote(restored)}`
   return [
     `${name} is back without what was dropped with it: ${lost.join(', ')}. Before you discard the instance, print their SQL: ${print}`,
   ]
 }
 
 /** Hints for the user, by SQLSTATE. */
-const ADVICE: Record<string, string> = {
-  '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO}`,
-  '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO}`,
+const HINTS_BY_SQLSTATE: Record<string, string> = {
+  '23503': `copy the table that it refers to back in the same command: repeat --table. If you did, a live row has the unique value of an old one there, or the tables refer to each other. ${INTO_HINT}`,
+  '23514': `old rows violate that check; or their partition was dropped: restore that one by its own name. ${INTO_HINT}`,
   '57014': 'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',
   '42P07': 'choose a name that is free: --into NAME',
   '42501': `grant that right to the table's owner. If it needs a superuser, make one the connection of the source, and restart the worker`,
 }
 
-const refusal =
-  ({ tables }: CopyBackOrder) =>
+const rethrowDatabaseError =
+  ({ tables }: CopyTablesOptions) =>
   (error: unknown): never => {
     // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
     if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
@@ -136,5 +142,8 @@ const refusal =
     const object = tables.join(', ')
     const message = `Cannot copy ${object} back, and no row was written: ${messageOf(error)}`
     if (['55P03', '40P01'].includes(code)) throw new HoldfastError('SOURCE_LOCKED', message, { object })
-    throw new HoldfastError('SOURCE_UNFIT', message, { object, next: ADVICE[code] ?? `correct that in the live database. ${INTO}` })
+    throw new HoldfastError('SOURCE_UNFIT', message, {
+      object,
+      next: HINTS_BY_SQLSTATE[code] ?? `correct that in the live database. ${INTO_HINT}`,
+    })
   }

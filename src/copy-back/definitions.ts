@@ -3,20 +3,20 @@
  */
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
-import { programsFor } from '../drivers/postgres-common/programs.ts'
-import { blankServerNotes } from '../drivers/postgres-common/server-notes.ts'
+import { findBinDir } from '../drivers/postgres-common/programs.ts'
+import { blankAttverOptions } from '../drivers/postgres-common/server-notes.ts'
 import { programEnvironment } from '../drivers/postgres-common/session.ts'
-import { identifier } from '../drivers/postgres-common/sql.ts'
-import { type Entry, readHead, sqlNameOf } from '../drivers/postgres-logical/archive-head.ts'
-import { serverVersion } from '../drivers/postgres-logical/programs.ts'
+import { quoteIdentifier } from '../drivers/postgres-common/sql.ts'
+import { type TocEntry, createTocParser, qualifiedEntryName } from '../drivers/postgres-logical/archive-head.ts'
+import { readServerVersion } from '../drivers/postgres-logical/programs.ts'
 import { startChain } from '../process/chain.ts'
-import { inheritedChecks } from './checks.ts'
-import type { Plan } from './plan.ts'
-import { grantsOf, policiesOf, schemaOf } from './rights.ts'
-import { type Sessions, valuesOf } from './sessions.ts'
-import { findTable, type Table } from './tables.ts'
+import { buildInheritedCheckSql } from './checks.ts'
+import type { TableRestorePlan } from './plan.ts'
+import { buildGrantSql, buildPolicySql, buildSchemaSql } from './rights.ts'
+import { type TableRestoreSessions, queryColumn } from './sessions.ts'
+import { findTable, type TableInfo } from './tables.ts'
 
-export interface Definitions {
+export interface TableDdl {
   /** Tables and sequences that `beforeRows` creates. */
   relations: string[]
   /** Creates the schema. Empty unless the schema is missing too. */
@@ -29,34 +29,37 @@ export interface Definitions {
   warnings: string[]
 }
 
-const NONE: Definitions = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
+const EMPTY_DDL: TableDdl = { relations: [], schema: [], beforeRows: [], afterRows: [], grants: [], attach: [], warnings: [] }
 
-export interface Dumper {
+export interface SchemaDumpOptions {
   /** Superuser connection string of the restored instance. */
   restored: string
   binDir?: string | undefined
   signal: AbortSignal
 }
 
-const BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
+const KINDS_BEFORE_ROWS = new Set(['TABLE', 'TABLE ATTACH', 'SEQUENCE', 'SEQUENCE OWNED BY', 'DEFAULT'])
 /** Dump entries for pg_restore's session settings and for the database itself. */
-const UNRELATED = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
+const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PROPERTIES)$/
 
 /** Returns the DDL for a plan, without foreign keys. `addForeignKeys` adds those after the commit. */
-export async function definitionsFor(sessions: Sessions, plan: Plan, dumper: Dumper): Promise<Definitions> {
-  if (plan.way === 'merge') return NONE
+export async function buildTableDdl(sessions: TableRestoreSessions, plan: TableRestorePlan, dumper: SchemaDumpOptions): Promise<TableDdl> {
+  if (plan.way === 'merge') return EMPTY_DDL
   const { restored, live } = sessions
   const { table, target } = plan
-  const [hasSchema] = await valuesOf<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
-  const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await schemaOf(restored, table.schema)
-  const own = plan.way === 'recreate' ? await recreation(sessions, table, await entriesOf(table, dumper)) : await newTable(sessions, plan)
-  return { ...NONE, schema, ...own }
+  const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)
+  const schema = hasSchema || !target.startsWith(`${table.schema}.`) ? [] : await buildSchemaSql(restored, table.schema)
+  const own =
+    plan.way === 'recreate'
+      ? await buildRecreateDdl(sessions, table, await dumpSchemaEntries(table, dumper))
+      : await buildNewTableDdl(sessions, plan)
+  return { ...EMPTY_DDL, schema, ...own }
 }
 
-async function newTable(
-  { restored, live }: Sessions,
-  { table, target, why }: Extract<Plan, { way: 'new table' }>,
-): Promise<Partial<Definitions>> {
+async function buildNewTableDdl(
+  { restored, live }: TableRestoreSessions,
+  { table, target, why }: Extract<TableRestorePlan, { way: 'new table' }>,
+): Promise<Partial<TableDdl>> {
   const { name, columns, tree, isPartitioned, access, bareOwner } = table
   const warnings = why ? [`the rows of ${name} are in ${target} only, because ${why}`] : []
   if (tree.length > 1 && !isPartitioned)
@@ -66,14 +69,18 @@ async function newTable(
   const beforeRows = [`create table ${target} (${columns.map((column) => `${column.name} ${column.type}`).join(', ')})`]
   const created = { relations: [target], beforeRows, warnings }
   if (((await findTable(live, name))?.access ?? access) === access)
-    return { ...created, afterRows: await policiesOf(restored, table, target), grants: await grantsOf(restored, name, target) }
+    return { ...created, afterRows: await buildPolicySql(restored, table, target), grants: await buildGrantSql(restored, name, target) }
   warnings.push(`only its owner may use ${target}, because the rights or policies of ${name} have changed since the backup`)
-  return { ...created, grants: [`grant all on ${target} to ${identifier(bareOwner)}`] }
+  return { ...created, grants: [`grant all on ${target} to ${quoteIdentifier(bareOwner)}`] }
 }
 
-async function recreation(sessions: Sessions, table: Table, entries: readonly Entry[]): Promise<Partial<Definitions>> {
+async function buildRecreateDdl(
+  sessions: TableRestoreSessions,
+  table: TableInfo,
+  entries: readonly TocEntry[],
+): Promise<Partial<TableDdl>> {
   const { restored } = sessions
-  const indexes = await valuesOf(
+  const indexes = await queryColumn(
     restored,
     'select indexrelid::regclass::text from pg_index where indrelid = any($1::regclass[])',
     table.tree,
@@ -82,44 +89,44 @@ async function recreation(sessions: Sessions, table: Table, entries: readonly En
     if (kind === 'TABLE ATTACH' && name === table.bareName) return 'attach'
     // ATTACH PARTITION itself attaches the partition's indexes to the parent's current indexes.
     if (kind === 'INDEX ATTACH' && !indexes.some((index) => sql.startsWith(`ALTER INDEX ${index} `))) return 'never'
-    return BEFORE_ROWS.has(kind) ? 'before' : 'after'
+    return KINDS_BEFORE_ROWS.has(kind) ? 'before' : 'after'
   })
   // `pg_dump --table` omits extended statistics.
-  const statistics = await valuesOf(
+  const statistics = await queryColumn(
     restored,
     'select pg_get_statisticsobjdef(oid) from pg_statistic_ext where stxrelid = any($1::regclass[])',
     table.tree,
   )
-  const sqlOf = (stage: Entry[] = []) => stage.map(({ sql }) => sql)
+  const sqlOf = (stage: TocEntry[] = []) => stage.map(({ sql }) => sql)
   const owners = entries
     .filter(({ kind, owner }) => kind === 'TABLE' && owner !== table.bareOwner)
-    .map((one) => `alter table ${sqlNameOf(one)} owner to ${identifier(one.owner)}`)
+    .map((one) => `alter table ${qualifiedEntryName(one)} owner to ${quoteIdentifier(one.owner)}`)
   const relations = [...table.tree, ...table.sequences]
   const grants = [...owners]
-  for (const name of relations) grants.push(...(await grantsOf(restored, name)))
+  for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
   const positions: string[] = []
   for (const name of table.sequences)
     positions.push(
-      ...(await valuesOf(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name)),
+      ...(await queryColumn(restored, `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`, name)),
     )
   return {
     relations,
     beforeRows: [...sqlOf(stages.before), ...positions],
-    afterRows: [...sqlOf(stages.after), ...statistics, ...(await inheritedChecks(sessions, table))],
+    afterRows: [...sqlOf(stages.after), ...statistics, ...(await buildInheritedCheckSql(sessions, table))],
     grants,
     attach: sqlOf(stages.attach),
   }
 }
 
-async function entriesOf({ tree }: Table, { restored, binDir, signal }: Dumper): Promise<Entry[]> {
-  const folder = binDir ?? (await programsFor({ version: await serverVersion(restored), newer: true }))
+async function dumpSchemaEntries({ tree }: TableInfo, { restored, binDir, signal }: SchemaDumpOptions): Promise<TocEntry[]> {
+  const folder = binDir ?? (await findBinDir({ version: await readServerVersion(restored), newer: true }))
   const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-publications', '--no-subscriptions', '--encoding=UTF8']
   const tables = tree.map((name) => `--table=${name}`)
   const env = programEnvironment(restored, { role: 'none' })
-  const head = readHead(blankServerNotes)
+  const head = createTocParser(blankAttverOptions)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args: [...args, ...tables], env }], { signal }).stdout))
   const leftOut = new Set(
-    head.entries.filter(({ kind }) => UNRELATED.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
+    head.entries.filter(({ kind }) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)).map(({ id }) => id),
   )
   // Also omit entries that depend on an omitted entry, such as comments.
   return head.entries.filter(({ id, needs }) => ![id, ...needs].some((one) => leftOut.has(one)))

@@ -1,12 +1,12 @@
 /** What a copy-back would change, in sentences. The live database is only read. */
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
-import { compareRows, type Plan, planFor, requireOwner } from './plan.ts'
-import { refuseReusedKeys } from './sequences.ts'
-import { asSuperuser, countOf, type Sessions, withLive, withRestored } from './sessions.ts'
-import { findTable, type Table, userTables } from './tables.ts'
+import { compareRows, type TableRestorePlan, planTableRestore, requireOwnerPrivileges } from './plan.ts'
+import { requireNoReusedKeys } from './sequences.ts'
+import { toSuperuserConnection, countRows, type TableRestoreSessions, withLiveSession, withRestoredSession } from './sessions.ts'
+import { findTable, type TableInfo, listUserTables } from './tables.ts'
 
-export interface Databases {
+export interface TableRestoreDatabases {
   /** Connection string of the restored instance. `live()` resolves to the connection string of the live database. */
   restored: string
   live(): Promise<string>
@@ -27,31 +27,34 @@ export interface TablePreview {
  *
  * @returns The previews, and in `unknown` the names that match no restored table.
  */
-export async function previewTables(given: Databases, names: readonly string[]): Promise<{ tables: TablePreview[]; unknown: string[] }> {
-  const databases = { ...given, restored: await asSuperuser(given.restored) }
-  return withRestored(databases.restored, given.signal, async (restored) => {
+export async function previewTables(
+  given: TableRestoreDatabases,
+  names: readonly string[],
+): Promise<{ tables: TablePreview[]; unknown: string[] }> {
+  const databases = { ...given, restored: await toSuperuserConnection(given.restored) }
+  return withRestoredSession(databases.restored, given.signal, async (restored) => {
     const tables: TablePreview[] = []
     const unknown: string[] = []
     if (names.length === 0)
-      for (const name of await userTables(restored)) tables.push({ name, rows: await countOf(restored, name), changes: [] })
+      for (const name of await listUserTables(restored)) tables.push({ name, rows: await countRows(restored, name), changes: [] })
     for (const typed of names) {
       const table = await findTable(restored, typed)
       if (!table) unknown.push(typed)
       else if (!tables.some(({ name }) => name === table.name))
-        tables.push({ name: table.name, rows: await countOf(restored, table.name), changes: await changesOf(databases, table) })
+        tables.push({ name: table.name, rows: await countRows(restored, table.name), changes: await previewChanges(databases, table) })
     }
     return { tables, unknown }
   })
 }
 
 /** Returns errors as messages instead of throwing, because a restore must succeed while the live database is down. */
-async function changesOf({ signal, suffix, ...connections }: Databases, table: Table): Promise<string[]> {
+async function previewChanges({ signal, suffix, ...connections }: TableRestoreDatabases, table: TableInfo): Promise<string[]> {
   const changes: string[] = []
   try {
-    await withLive(await connections.live(), signal, async (live) => {
-      const plan = await planFor(live, table, { suffix })
-      changes.push(...(await withRestored(connections.restored, signal, (restored) => describe({ restored, live }, plan))))
-      await requireOwner(live, plan)
+    await withLiveSession(await connections.live(), signal, async (live) => {
+      const plan = await planTableRestore(live, table, { suffix })
+      changes.push(...(await withRestoredSession(connections.restored, signal, (restored) => describePlan({ restored, live }, plan))))
+      await requireOwnerPrivileges(live, plan)
     })
   } catch (error) {
     if (signal.aborted) throw error
@@ -61,7 +64,7 @@ async function changesOf({ signal, suffix, ...connections }: Databases, table: T
   return changes
 }
 
-async function describe(sessions: Sessions, plan: Plan): Promise<string[]> {
+async function describePlan(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<string[]> {
   if (plan.way === 'new table') return [`Copying it back creates ${plan.target} and leaves the live table alone, because ${plan.why}`]
   if (plan.way === 'recreate') {
     const { dependents } = plan.table
@@ -71,8 +74,8 @@ async function describe(sessions: Sessions, plan: Plan): Promise<string[]> {
     ]
   }
   const rows = await compareRows(sessions, plan)
-  await refuseReusedKeys(sessions, plan, rows.changed)
-  const [missing, changed] = [await countOf(sessions.restored, rows.missing), await countOf(sessions.restored, rows.changed)]
+  await requireNoReusedKeys(sessions, plan, rows.changed)
+  const [missing, changed] = [await countRows(sessions.restored, rows.missing), await countRows(sessions.restored, rows.changed)]
   const { triggers } = plan.existing
   return [
     `Copying it back inserts ${plural(missing, 'row')} that the live table lacks, by the key (${plan.key.join(', ')})`,

@@ -1,10 +1,10 @@
 /** Reads the description of a table from the system catalogs of the restored instance or the live database. */
 import type { Client } from '../drivers/postgres-common/connect.ts'
-import { USERS_PATH } from '../drivers/postgres-common/session.ts'
-import { valuesOf } from './sessions.ts'
+import { USER_SEARCH_PATH } from '../drivers/postgres-common/session.ts'
+import { queryColumn } from './sessions.ts'
 
 /** Names are quoted for SQL, except in the fields that start with `bare`. */
-export interface Table {
+export interface TableInfo {
   /** `schema.table`. */
   name: string
   schema: string
@@ -21,7 +21,7 @@ export interface Table {
   access: string
   /** The table itself, followed by its partitions or inheritance children. */
   tree: string[]
-  columns: Column[]
+  columns: TableColumn[]
   /** The columns of each unique key that identifies a row, with the primary key first. */
   keys: string[][]
   /** Sequences that its columns own. */
@@ -39,35 +39,39 @@ export interface Table {
   dependents: string[]
 }
 
-export interface Column {
+export interface TableColumn {
   name: string
   /** The type and collation in CREATE TABLE syntax. */
   type: string
   isGenerated: boolean
 }
 
-const USER_TABLES = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
+const USER_TABLES_SQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
 
 /** Returns the names of all user tables, excluding partitions. */
-export const userTables = (client: Client): Promise<string[]> => valuesOf(client, `${USER_TABLES} and not c.relispartition order by 1`)
+export const listUserTables = (client: Client): Promise<string[]> =>
+  queryColumn(client, `${USER_TABLES_SQL} and not c.relispartition order by 1`)
 
 /**
  * Resolves a table name typed by the user. An unqualified name matches the only table of that name, or else the first on the search path.
  */
-export async function findTable(client: Client, typed: string): Promise<Table | undefined> {
-  const [parts = []] = await valuesOf<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
+export async function findTable(client: Client, typed: string): Promise<TableInfo | undefined> {
+  const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch((error: { code?: string }) => {
     // The input is not a valid identifier, for example because of an unclosed quote.
     if (error.code === '22023') return []
     throw error
   })
   if (parts.length > 2) return undefined
-  const called = `${USER_TABLES} and c.relname = $1::name and n.nspname = coalesce($2::name, n.nspname)`
-  const place = `(select min(path.at) from ${USERS_PATH} where path.schema = n.nspname)`
+  const matchingTables = `${USER_TABLES_SQL} and c.relname = $1::name and n.nspname = coalesce($2::name, n.nspname)`
+  const searchPathPosition = `(select min(path.at) from ${USER_SEARCH_PATH} where path.schema = n.nspname)`
   const values = [parts.at(-1), parts.at(-2)]
-  const all = await valuesOf(client, called, ...values)
-  const [name] = all.length > 1 ? await valuesOf(client, `${called} and ${place} > 0 order by ${place}`, ...values) : all
-  return name === undefined ? undefined : (await client.query<Table>(TABLE, [name])).rows[0]
+  const all = await queryColumn(client, matchingTables, ...values)
+  const [name] =
+    all.length > 1
+      ? await queryColumn(client, `${matchingTables} and ${searchPathPosition} > 0 order by ${searchPathPosition}`, ...values)
+      : all
+  return name === undefined ? undefined : (await client.query<TableInfo>(TABLE_INFO_SQL, [name])).rows[0]
 }
 
 /**
@@ -75,7 +79,7 @@ export async function findTable(client: Client, typed: string): Promise<Table | 
  * they allow duplicates. No key qualifies if the table has a deferrable key, which ON CONFLICT rejects, or inheritance children other than
  * partitions, which keys do not cover.
  */
-const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
+const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
   where i.indrelid = c.oid and i.indisunique and i.indisvalid and i.indpred is null and i.indexprs is null
     and not exists (select from pg_index d where d.indrelid = c.oid and not d.indimmediate)
@@ -85,7 +89,7 @@ const KEYS = `select array_agg(quote_ident(a.attname) order by a.attname::text) 
   order by i.indisprimary desc, i.indexrelid`
 
 /** Selects external objects that depend on the table, its views, their row types or its sequences. The names are not localized. */
-const OTHER_DEPENDENTS = `with dropped (classid, objid) as (
+const OTHER_DEPENDENTS_SQL = `with dropped (classid, objid) as (
     select 'pg_class'::regclass, oid from views
     union select 'pg_type'::regclass, unnest(array[oid, typarray]) from pg_type where oid in (select reltype from pg_class where oid in (table views))
     union select classid, objid from pg_depend where refclassid = 'pg_class'::regclass and refobjid in (table views) and deptype in ('a', 'i')
@@ -96,7 +100,7 @@ const OTHER_DEPENDENTS = `with dropped (classid, objid) as (
   where (d.classid, d.objid) not in (table dropped)
     and not exists (select from pg_constraint k where d.classid = 'pg_constraint'::regclass and k.oid = d.objid and k.contype = 'f')`
 
-const TABLE = `with recursive tree (oid) as (
+const TABLE_INFO_SQL = `with recursive tree (oid) as (
     select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
   ), views (oid) as (
     select oid from tree union select w.ev_class from views
@@ -116,7 +120,7 @@ const TABLE = `with recursive tree (oid) as (
     array(select json_build_object('name', quote_ident(a.attname), 'isGenerated', a.attgenerated <> '', 'type', format_type(a.atttypid, a.atttypmod)
         || case when a.attcollation = t.typcollation then '' else ' collate ' || a.attcollation::regcollation::text end)
       from pg_attribute a join pg_type t on t.oid = a.atttypid where a.attrelid = c.oid and a.attnum > 0 order by a.attnum) as columns,
-    array(select to_json(columns) from (${KEYS}) keys) as keys,
+    array(select to_json(columns) from (${MERGE_KEYS_SQL}) keys) as keys,
     array(select d.objid::regclass::text from pg_depend d join pg_sequence s on s.seqrelid = d.objid
       where d.classid = 'pg_class'::regclass and d.refclassid = 'pg_class'::regclass and d.refobjid in (table tree) and d.deptype in ('a', 'i')
       order by 1) as sequences,
@@ -130,6 +134,6 @@ const TABLE = `with recursive tree (oid) as (
       union select 'view ' || oid::regclass::text from views where oid not in (table tree)
       union select format('its place in the publication %I', p.pubname) from pg_publication_rel r join pg_publication p on p.oid = r.prpubid
         where r.prrelid in (table tree)
-      union (${OTHER_DEPENDENTS})
+      union (${OTHER_DEPENDENTS_SQL})
       order by 1) as dependents
   from pg_class c where c.oid = $1::regclass`

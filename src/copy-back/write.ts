@@ -3,59 +3,64 @@ import type { CopyBackResult } from '../contract/results.ts'
 import { messageOf } from '../core/errors.ts'
 import { plural } from '../core/readable.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
-import { fireDeferred, lendSchemas, runAsOwner } from './as-owner.ts'
-import type { Definitions } from './definitions.ts'
-import { ownerOf, type Plan } from './plan.ts'
-import { revokeAll } from './rights.ts'
+import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './as-owner.ts'
+import type { TableDdl } from './definitions.ts'
+import { getTargetOwner, type TableRestorePlan } from './plan.ts'
+import { revokeAllPrivileges } from './rights.ts'
 import type { StagedRows } from './rows.ts'
-import { LONGEST_WAIT } from './sessions.ts'
+import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
 
-export type Copied = Pick<CopyBackResult, 'tables' | 'warnings'>
+export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
 
-export interface Prepared extends Definitions {
-  plan: Plan
+export interface PreparedTable extends TableDdl {
+  plan: TableRestorePlan
   rows: StagedRows[]
 }
 
-interface Writing {
+interface WriteTablesOptions {
   isSuperuser: boolean
   triggers: boolean
   /** Throwing from this hook prevents the commit. */
-  beforeCommit(copied: Copied): Promise<void>
+  beforeCommit(copied: CopiedTables): Promise<void>
 }
 
-export const INTO = 'To get all rows in a new table, add --into NAME'
+export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
 /** Creates and fills all tables, then commits. It never waits for the restored instance, whose data was read beforehand. */
-export async function writeTables(live: Client, all: readonly Prepared[], writing: Writing): Promise<Copied> {
+export async function writeTables(live: Client, all: readonly PreparedTable[], options: WriteTablesOptions): Promise<CopiedTables> {
   await live.query('begin')
   const revokes: string[] = []
   for (const { plan, schema, relations, beforeRows } of all) {
     for (const sql of schema) await live.query(sql)
     const rights = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
-    if (writing.isSuperuser) revokes.push(...(await lendSchemas(live, ownerOf(plan), [plan.target, ...relations], rights)))
-    await runAsOwner(live, ownerOf(plan), beforeRows)
+    if (options.isSuperuser)
+      revokes.push(...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], rights)))
+    await runAsOwner(live, getTargetOwner(plan), beforeRows)
   }
-  const copied = await insertRows(live, all, writing)
+  const copied = await insertRows(live, all, options)
   for (const one of all) {
-    await runAsOwner(live, ownerOf(one.plan), one.afterRows)
-    copied.warnings.push(...one.warnings, ...(await grant(live, one)))
+    await runAsOwner(live, getTargetOwner(one.plan), one.afterRows)
+    copied.warnings.push(...one.warnings, ...(await applyGrants(live, one)))
   }
-  await writing.beforeCommit(copied)
+  await options.beforeCommit(copied)
   for (const { plan, attach } of all) {
-    if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LONGEST_WAIT}'`)
-    await runAsOwner(live, ownerOf(plan), attach)
+    if (attach.length > 0 && plan.table.attachBlocksOthers) await live.query(`set local statement_timeout = '${LIVE_LOCK_TIMEOUT}'`)
+    await runAsOwner(live, getTargetOwner(plan), attach)
   }
   await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
   return copied
 }
 
-async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser, triggers }: Writing): Promise<Copied> {
-  const copied: Copied = { tables: [], warnings: [] }
-  const owners = all.map(({ plan }) => ownerOf(plan))
+async function insertRows(
+  live: Client,
+  all: readonly PreparedTable[],
+  { isSuperuser, triggers }: WriteTablesOptions,
+): Promise<CopiedTables> {
+  const copied: CopiedTables = { tables: [], warnings: [] }
+  const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
     const { table, target, way } = plan
-    const owner = ownerOf(plan)
+    const owner = getTargetOwner(plan)
     const options = {
       wakeTriggers: isSuperuser && triggers,
       bypassPolicies: isSuperuser && way === 'merge' && plan.existing.forcesPolicies,
@@ -63,10 +68,10 @@ async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser,
     let inserted = 0
     for (const { insert } of rows) inserted += await runAsOwner(live, owner, [insert], options)
     // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
-    if (owners[at + 1] !== owner) await fireDeferred(live, owner, options)
+    if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - inserted
     const why = 'a live row has the same unique value, or a trigger left it out'
-    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${why}. ${INTO}`)
+    if (skipped > 0) copied.warnings.push(`${plural(skipped, 'row')} of ${target} did not come back: ${why}. ${INTO_HINT}`)
     copied.tables.push({ name: table.name, target, way, rows: inserted })
   }
   return copied
@@ -75,8 +80,8 @@ async function insertRows(live: Client, all: readonly Prepared[], { isSuperuser,
 /**
  * Applies the original privileges. A failed grant, for example to a dropped role, is returned as a warning and does not stop the restore.
  */
-async function grant(live: Client, { relations, grants }: Prepared): Promise<string[]> {
-  for (const name of relations) await revokeAll(live, name)
+async function applyGrants(live: Client, { relations, grants }: PreparedTable): Promise<string[]> {
+  for (const name of relations) await revokeAllPrivileges(live, name)
   const warnings: string[] = []
   for (const sql of grants)
     await live.query(`savepoint attempt; ${sql}; release attempt`).catch(async (error: unknown) => {

@@ -13,11 +13,11 @@ export function findDay(name: string): number | undefined {
 }
 
 /** Returns the day numbers from `first` to `last` inclusive, wrapping around the end of the week. */
-export const daysFrom = (first: number, last: number): number[] =>
+export const expandDayRange = (first: number, last: number): number[] =>
   Array.from({ length: ((last - first + 7) % 7) + 1 }, (_, i) => (first + i) % 7)
 
 /** Every `step`-th value from `start` to `end`. */
-export interface Steps {
+export interface StepRange {
   start: number
   end: number
   step: number
@@ -25,8 +25,8 @@ export interface Steps {
 
 /** A parsed calendar, in the format of a Temporal schedule's calendar spec. */
 export interface Calendar {
-  minute: number | Steps
-  hour: number | Steps
+  minute: number | StepRange
+  hour: number | StepRange
   dayOfWeek?: { start: Day; end: Day }[]
   dayOfMonth?: number
   /** The original text. */
@@ -35,7 +35,7 @@ export interface Calendar {
 
 const EXAMPLES =
   '"Sun 02:00", "Mon-Sat 02:00", "Mon,Thu 22:30", "daily 03:30", "weekly", "monthly 1 04:00", "hourly", "hourly :15" or "every 30m"'
-const EVERY_HOUR: Steps = { start: 0, end: 23, step: 1 }
+const EVERY_HOUR: StepRange = { start: 0, end: 23, step: 1 }
 
 /**
  * Parses a calendar such as `Mon-Sat 02:00`, `daily 03:30`, `hourly :15`, `monthly 1 04:00` or `every 30m`.
@@ -45,15 +45,15 @@ const EVERY_HOUR: Steps = { start: 0, end: 23, step: 1 }
 export function parseCalendar(text: string): Calendar {
   const words = text.trim().toLowerCase().split(/\s+/)
   const [first = '', ...rest] = words
-  if (first === 'hourly') return { ...hourly(rest, text), comment: text }
-  if (first === 'every') return { ...every(rest, text), comment: text }
-  if (first === 'monthly') return { ...monthly(rest, text), comment: text }
-  if (first === 'daily') return { ...timeOf(atMostOne(rest, text) ?? '03:00', text), comment: text }
+  if (first === 'hourly') return { ...parseHourly(rest, text), comment: text }
+  if (first === 'every') return { ...parseEvery(rest, text), comment: text }
+  if (first === 'monthly') return { ...parseMonthly(rest, text), comment: text }
+  if (first === 'daily') return { ...parseTimeOfDay(atMostOne(rest, text) ?? '03:00', text), comment: text }
   if (first === 'weekly')
-    return { ...timeOf(atMostOne(rest, text) ?? '04:00', text), dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }], comment: text }
+    return { ...parseTimeOfDay(atMostOne(rest, text) ?? '04:00', text), dayOfWeek: [{ start: 'SUNDAY', end: 'SUNDAY' }], comment: text }
   const time = atMostOne(rest, text)
-  if (time === undefined) throw wrong(text, first.includes(':') ? 'it has no day' : 'it has no time')
-  return { ...timeOf(time, text), dayOfWeek: daysOf(first, text), comment: text }
+  if (time === undefined) throw invalidCalendarError(text, first.includes(':') ? 'it has no day' : 'it has no time')
+  return { ...parseTimeOfDay(time, text), dayOfWeek: parseDayRanges(first, text), comment: text }
 }
 
 /** The longest time between two runs of a calendar, in seconds. A month counts as 31 days, and clock changes are ignored. */
@@ -62,48 +62,49 @@ export function longestInterval({ minute, hour, dayOfWeek, dayOfMonth }: Calenda
   if (typeof hour !== 'number') return hour.step * 3600
   if (dayOfMonth !== undefined) return 31 * 86_400
   if (dayOfWeek === undefined) return 86_400
-  const days = dayOfWeek.flatMap(({ start, end }) => daysFrom(DAYS.indexOf(start), DAYS.indexOf(end)))
+  const days = dayOfWeek.flatMap(({ start, end }) => expandDayRange(DAYS.indexOf(start), DAYS.indexOf(end)))
   const following = [...days.slice(1), Math.min(...days) + 7]
   return Math.max(...following.map((day, index) => day - (days[index] ?? day))) * 86_400
 }
 
-function hourly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
+function parseHourly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
   const minute = atMostOne(rest, text) ?? ':00'
   const found = /^:(\d\d)$/.exec(minute)
-  if (!found || Number(found[1]) > 59) throw wrong(text, `"${minute}" is not a minute like :15`)
+  if (!found || Number(found[1]) > 59) throw invalidCalendarError(text, `"${minute}" is not a minute like :15`)
   return { minute: Number(found[1]), hour: EVERY_HOUR }
 }
 
 // The step must divide the hour or the day. Otherwise the intervals would be uneven.
-function every(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
+function parseEvery(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour'> {
   const found = /^(\d+)(m|h)$/.exec(atMostOne(rest, text) ?? '')
   const step = Number(found?.[1])
   const whole = found?.[2] === 'h' ? 24 : 60
-  if (!found || step < 1 || step >= whole || whole % step !== 0) throw wrong(text, 'a step must divide the hour or the day, like 15m or 6h')
+  if (!found || step < 1 || step >= whole || whole % step !== 0)
+    throw invalidCalendarError(text, 'a step must divide the hour or the day, like 15m or 6h')
   return whole === 60 ? { minute: { start: 0, end: 59, step }, hour: EVERY_HOUR } : { minute: 0, hour: { start: 0, end: 23, step } }
 }
 
-function monthly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour' | 'dayOfMonth'> {
+function parseMonthly(rest: string[], text: string): Pick<Calendar, 'minute' | 'hour' | 'dayOfMonth'> {
   const [day = '1', time = '05:00', ...more] = rest
-  if (more.length > 0) throw wrong(text, `"${more.join(' ')}" is too much`)
-  if (!/^\d+$/.test(day) || Number(day) < 1 || Number(day) > 28) throw wrong(text, `"${day}" is not a day from 1 to 28`)
-  return { ...timeOf(time, text), dayOfMonth: Number(day) }
+  if (more.length > 0) throw invalidCalendarError(text, `"${more.join(' ')}" is too much`)
+  if (!/^\d+$/.test(day) || Number(day) < 1 || Number(day) > 28) throw invalidCalendarError(text, `"${day}" is not a day from 1 to 28`)
+  return { ...parseTimeOfDay(time, text), dayOfMonth: Number(day) }
 }
 
-function timeOf(word: string, text: string): { hour: number; minute: number } {
+function parseTimeOfDay(word: string, text: string): { hour: number; minute: number } {
   const found = /^(\d?\d):(\d\d)$/.exec(word)
   const [hour, minute] = [Number(found?.[1]), Number(found?.[2])]
-  if (!found || hour > 23 || minute > 59) throw wrong(text, `"${word}" is not a time from 00:00 to 23:59`)
+  if (!found || hour > 23 || minute > 59) throw invalidCalendarError(text, `"${word}" is not a time from 00:00 to 23:59`)
   return { hour, minute }
 }
 
 /** Parses a list of days into ranges that do not wrap, as Temporal requires: `fri-mon` becomes Sunday to Monday and Friday to Saturday. */
-function daysOf(words: string, text: string): { start: Day; end: Day }[] {
+function parseDayRanges(words: string, text: string): { start: Day; end: Day }[] {
   const chosen = new Set<number>()
   for (const word of words.split(',')) {
-    const [from, to, ...more] = word.split('-').map((name) => dayOf(name, text))
-    if (from === undefined || more.length > 0) throw wrong(text, `"${word}" is not a day or a range of days`)
-    for (const day of daysFrom(from, to ?? from)) chosen.add(day)
+    const [from, to, ...more] = word.split('-').map((name) => parseDay(name, text))
+    if (from === undefined || more.length > 0) throw invalidCalendarError(text, `"${word}" is not a day or a range of days`)
+    for (const day of expandDayRange(from, to ?? from)) chosen.add(day)
   }
   const ranges: { start: Day; end: Day }[] = []
   for (const [index, day] of DAYS.entries()) {
@@ -115,17 +116,17 @@ function daysOf(words: string, text: string): { start: Day; end: Day }[] {
   return ranges
 }
 
-function dayOf(name: string, text: string): number {
+function parseDay(name: string, text: string): number {
   const index = findDay(name)
-  if (index === undefined) throw wrong(text, `"${name}" is not a day: Mon, Tue, Wed, Thu, Fri, Sat, Sun`)
+  if (index === undefined) throw invalidCalendarError(text, `"${name}" is not a day: Mon, Tue, Wed, Thu, Fri, Sat, Sun`)
   return index
 }
 
 function atMostOne(words: string[], text: string): string | undefined {
-  if (words.length > 1) throw wrong(text, `"${words.slice(1).join(' ')}" is too much`)
+  if (words.length > 1) throw invalidCalendarError(text, `"${words.slice(1).join(' ')}" is too much`)
   return words[0]
 }
 
-function wrong(text: string, why: string): HoldfastError {
+function invalidCalendarError(text: string, why: string): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', `"${text}" is not a calendar: ${why}; write for example ${EXAMPLES}`, { object: text })
 }

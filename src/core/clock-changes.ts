@@ -1,10 +1,10 @@
 /** What a change of the clocks does to a calendar: local times that never come, and those that come twice. Pure. */
-import { type Calendar, DAYS, type Steps } from './calendar.ts'
+import { type Calendar, DAYS, type StepRange } from './calendar.ts'
 
 const MINUTE_MS = 60_000
 const DAY_MS = 24 * 60 * MINUTE_MS
 /** Interval at which the UTC offset is sampled. Clock changes are at least several weeks apart. */
-const STEP_MS = 5 * DAY_MS
+const OFFSET_SAMPLE_MS = 5 * DAY_MS
 
 /** A change of a time zone's UTC offset. Times are in epoch milliseconds. */
 export interface ClockChange {
@@ -17,13 +17,13 @@ export interface ClockChange {
 }
 
 /** Returns the clock changes of a time zone between two times in epoch milliseconds, oldest first. */
-export function clockChanges(timeZone: string, begin: number, end: number): ClockChange[] {
-  const offsetAt = offsetsOf(timeZone)
+export function findClockChanges(timeZone: string, begin: number, end: number): ClockChange[] {
+  const offsetAt = createOffsetReader(timeZone)
   const found: ClockChange[] = []
-  for (let at = begin - (begin % MINUTE_MS); at < end; at += STEP_MS) {
-    const [before, after] = [offsetAt(at), offsetAt(at + STEP_MS)]
+  for (let at = begin - (begin % MINUTE_MS); at < end; at += OFFSET_SAMPLE_MS) {
+    const [before, after] = [offsetAt(at), offsetAt(at + OFFSET_SAMPLE_MS)]
     if (before === after) continue
-    let [low, high] = [at, at + STEP_MS]
+    let [low, high] = [at, at + OFFSET_SAMPLE_MS]
     while (high - low > MINUTE_MS) {
       const middle = low + Math.floor((high - low) / 2 / MINUTE_MS) * MINUTE_MS
       if (offsetAt(middle) === before) low = middle
@@ -36,7 +36,7 @@ export function clockChanges(timeZone: string, begin: number, end: number): Cloc
 }
 
 /** Returns a function that computes the zone's UTC offset in minutes at a time. */
-function offsetsOf(timeZone: string): (at: number) => number {
+function createOffsetReader(timeZone: string): (at: number) => number {
   const format = new Intl.DateTimeFormat('en-US', { timeZone, timeZoneName: 'longOffset' })
   return (at) => {
     const [, sign, hours, minutes] = /GMT([+-])(\d\d):(\d\d)/.exec(format.format(at)) ?? []
@@ -59,13 +59,13 @@ export interface MovedRun {
  * Returns the runs that clock changes affect, each postponed by the length of the change. A run is not moved if the calendar also matches
  * the later time.
  */
-export function movedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
+export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
   return changes.flatMap((change) => {
     const { at, from, minutes, repeated } = change
     const times = Array.from({ length: minutes }, (_, minute) => from + minute * MINUTE_MS)
     const length = minutes * MINUTE_MS
     return times
-      .filter((local) => names(calendar, local) && !names(calendar, local + length))
+      .filter((local) => matchesCalendar(calendar, local) && !matchesCalendar(calendar, local + length))
       .map((local) => {
         const first = at + local - from
         return {
@@ -79,16 +79,16 @@ export function movedRuns(calendar: Calendar, changes: readonly ClockChange[]): 
   })
 }
 
-function names({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, local: number): boolean {
+function matchesCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, local: number): boolean {
   const date = new Date(local)
   const day = date.getUTCDay()
   return (
-    has(minute, date.getUTCMinutes()) &&
-    has(hour, date.getUTCHours()) &&
+    matchesField(minute, date.getUTCMinutes()) &&
+    matchesField(hour, date.getUTCHours()) &&
     (dayOfMonth === undefined || dayOfMonth === date.getUTCDate()) &&
     (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)))
   )
 }
 
-const has = (steps: number | Steps, value: number): boolean =>
+const matchesField = (steps: number | StepRange, value: number): boolean =>
   typeof steps === 'number' ? steps === value : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0

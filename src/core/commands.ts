@@ -1,8 +1,8 @@
 /** Commands that Holdfast tells people to run. */
-import { shellWord } from './shell.ts'
+import { quoteShellArg } from './shell.ts'
 
 /** The fields of the `restore` workflow's input that appear in its command line. */
-export interface RestoreWords {
+export interface InPlaceCommandOptions {
   source: string
   recoveryPoint: string
   /** The fingerprint of the live target. Without it, the command is refused and prints the fingerprint. */
@@ -17,15 +17,22 @@ export interface RestoreWords {
 }
 
 /** Returns the command for a restore in place. It includes every given option, so that it restores exactly the same data. */
-export function restoreInPlace({ source, recoveryPoint, confirm, parts, safetyBackup = true, ...chosen }: RestoreWords): string {
+export function formatInPlaceCommand({
+  source,
+  recoveryPoint,
+  confirm,
+  parts,
+  safetyBackup = true,
+  ...chosen
+}: InPlaceCommandOptions): string {
   const { into, mode, to, toSequence, repository } = chosen
   const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
   const words = Object.entries(options).flatMap(([option, value]) =>
-    [value ?? []].flat().map((one) => `--${option} ${shellWord(String(one))}`),
+    [value ?? []].flat().map((one) => `--${option} ${quoteShellArg(String(one))}`),
   )
   return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
 }
 
 /** Returns the command that copies tables from a restored instance into the live database. */
-export const copyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
-  ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${shellWord(name)}`)].join(' ')
+export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
+  ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')

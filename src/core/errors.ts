@@ -205,11 +205,11 @@ export function asFailure(reason: string, parts: Omit<FailureParts, 'reason'>): 
 }
 
 /** Returns the structured fields of a Temporal failure. If it was not built with `asFailure`, `reason` is its message. */
-export function partsOfFailure({ message, details }: { message: string; details?: unknown[] | null }): FailureParts & { reason: string } {
+export function readFailureParts({ message, details }: { message: string; details?: unknown[] | null }): FailureParts & { reason: string } {
   const [parts = {}] = (details ?? []) as FailureParts[]
   return { ...parts, reason: parts.reason ?? message }
 }
 
 /** True if stored data is corrupt or has an invalid signature, as opposed to a store that is unreachable or denies access. */
-export const isUnsound = (error: unknown): error is HoldfastError =>
+export const isIntegrityError = (error: unknown): error is HoldfastError =>
   error instanceof HoldfastError && (error.code === 'SIGNATURE_INVALID' || error.code === 'INTEGRITY')

@@ -21,17 +21,17 @@ export function kindOfSchedule(name: string): PointKind | undefined {
   return name === 'logical' ? 'scheduled' : POINT_KINDS.find((kind) => kind === name)
 }
 
-const SHAPE = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?)(?:_(\d+))?$/
+const POINT_ID_PATTERN = /^(\d{4})(\d{2})(\d{2})_(\d{2})(\d{2})(\d{2})_([a-z_]+?)(?:_(\d+))?$/
 
 /** Returns an ID like `20251018_214530_manual`, in UTC. An `attempt` above 1 is appended, to resolve a collision within one second. */
-export function pointId(at: Date, kind: PointKind, attempt = 1): string {
+export function formatPointId(at: Date, kind: PointKind, attempt = 1): string {
   const stamp = at.toISOString().replace(/[-:]/g, '').replace('T', '_').slice(0, 15)
   return attempt > 1 ? `${stamp}_${kind}_${attempt}` : `${stamp}_${kind}`
 }
 
 /** Returns the time and kind in a recovery point ID, or undefined if the text is not an ID. */
 export function parsePointId(id: string): { at: Date; kind: PointKind } | undefined {
-  const found = SHAPE.exec(id)
+  const found = POINT_ID_PATTERN.exec(id)
   if (!found) return undefined
   const [, y, mo, d, h, mi, s, kind] = found
   if (!POINT_KINDS.includes(kind as PointKind)) return undefined
@@ -39,6 +39,6 @@ export function parsePointId(id: string): { at: Date; kind: PointKind } | undefi
 }
 
 /** Formats a time like `20251018T214530123Z`, which sorts chronologically and is valid in the object keys of every store. */
-export function stamp(at: Date): string {
+export function formatKeyTimestamp(at: Date): string {
   return at.toISOString().replace(/[-:.]/g, '')
 }

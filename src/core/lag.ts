@@ -1,7 +1,7 @@
 /** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
-import { span } from './readable.ts'
+import { formatDuration } from './readable.ts'
 
-export interface Behind {
+export interface LagWithLimit {
   lag: { known: boolean; bytes?: number; seconds?: number; text: string }
   /** Only one of `maxLagBytes` and `maxLagSeconds` is set. */
   maxLagBytes?: number
@@ -9,10 +9,10 @@ export interface Behind {
 }
 
 /** Returns a message if the lag is unknown or above the limit, so an operator must accept the loss. Otherwise returns undefined. */
-export function tooFarBehind({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: Behind): string | undefined {
+export function checkLagLimit({ lag, maxLagBytes = Number.POSITIVE_INFINITY, maxLagSeconds }: LagWithLimit): string | undefined {
   const { known, bytes = 0, seconds = Number.POSITIVE_INFINITY, text } = lag
   // A standby that has replayed all WAL is not behind, regardless of the age of the last transaction.
   const isLate = maxLagSeconds !== undefined && bytes > 0 && seconds > maxLagSeconds
   if (known && bytes <= maxLagBytes && !isLate) return undefined
-  return `${text}; the limit is ${maxLagSeconds === undefined ? `${maxLagBytes} bytes` : span(maxLagSeconds)}`
+  return `${text}; the limit is ${maxLagSeconds === undefined ? `${maxLagBytes} bytes` : formatDuration(maxLagSeconds)}`
 }

@@ -1,8 +1,8 @@
 /** Which segments of a log may go: from the old end on, as far as they are old enough and no recovery point is replayed with them. Pure. */
-import type { Entries } from './log.ts'
+import type { EntryRange } from './log.ts'
 
 /** An archived log segment. */
-export interface LogSegment extends Entries {
+export interface LogSegment extends EntryRange {
   name: string
   /** No entry in the segment was written after this time. */
   archivedAt: Date
@@ -16,7 +16,7 @@ export interface LogExpiry {
 }
 
 /** The segments to prune from one archive, and the reasons for keeping the others. */
-export interface LogPlan {
+export interface LogPrunePlan {
   archive: string
   keep: string
   segments: number
@@ -40,13 +40,13 @@ export interface LogPlan {
  * @param before - Segments that were archived before this time have expired.
  */
 export function planLogExpiry(segments: readonly LogSegment[], through: number, before: Date): LogExpiry {
-  const old = leading(segments, ({ archivedAt }) => archivedAt < before)
-  const go = leading(old, ({ last }) => last <= through)
+  const old = takeWhile(segments, ({ archivedAt }) => archivedAt < before)
+  const go = takeWhile(old, ({ last }) => last <= through)
   return { go: go.map(({ name }) => name), needed: old.length - go.length }
 }
 
 /** Returns the leading items that satisfy the predicate. */
-function leading<T>(all: readonly T[], holds: (one: T) => boolean): readonly T[] {
-  const at = all.findIndex((one) => !holds(one))
+function takeWhile<T>(all: readonly T[], predicate: (one: T) => boolean): readonly T[] {
+  const at = all.findIndex((one) => !predicate(one))
   return at < 0 ? all : all.slice(0, at)
 }

@@ -1,7 +1,7 @@
 /** Gap detection and retention planning for log segments whose names contain a range of entry numbers. */
 
 /** The first and last entry number of a log segment, inclusive. */
-export interface Entries {
+export interface EntryRange {
   first: number
   last: number
 }
@@ -10,16 +10,16 @@ export interface Entries {
  * Reads the entry range from a segment name, using a pattern with the groups `first` and `last`. Returns undefined if the name does not
  * match.
  */
-export function entriesOf(names: RegExp, name: string): Entries | undefined {
+export function parseEntryRange(names: RegExp, name: string): EntryRange | undefined {
   const { first, last } = names.exec(name)?.groups ?? {}
   return first !== undefined && last !== undefined ? { first: Number(first), last: Number(last) } : undefined
 }
 
 /** Comparator that sorts segments by first entry, then by last entry. */
-export const byEntries = (a: Entries, b: Entries): number => a.first - b.first || a.last - b.last
+export const compareEntryRanges = (a: EntryRange, b: EntryRange): number => a.first - b.first || a.last - b.last
 
 /** A range of missing entry numbers, inclusive. */
-export interface Gap {
+export interface EntryGap {
   from: number
   to: number
 }
@@ -30,8 +30,8 @@ export interface Gap {
  * @param segments - Sorted with `compareEntryRanges`. They may overlap.
  * @param after - Entries up to this number count as present. By default, the search starts at the first segment.
  */
-export function gapsIn(segments: readonly Entries[], after = (segments[0]?.first ?? 1) - 1): Gap[] {
-  const gaps: Gap[] = []
+export function findEntryGaps(segments: readonly EntryRange[], after = (segments[0]?.first ?? 1) - 1): EntryGap[] {
+  const gaps: EntryGap[] = []
   let through = after
   for (const { first, last } of segments) {
     if (first > through + 1) gaps.push({ from: through + 1, to: first - 1 })

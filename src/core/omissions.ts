@@ -10,7 +10,7 @@ const MAX_TEXT_LENGTH = 300
 export type OmissionReason = Pick<Omission, 'cause' | 'reason' | 'next'>
 
 /** Collects the omissions of one backup. */
-export interface Omissions {
+export interface OmissionCollector {
   /**
    * Records that the backup does not contain the named items. Calls with the same reason are merged.
    *
@@ -22,7 +22,7 @@ export interface Omissions {
 }
 
 /** Creates the collector for one attempt of a backup. */
-export function createOmissions(): Omissions {
+export function createOmissions(): OmissionCollector {
   const groups = new Map<string, Omission>()
   return {
     add(given, names, count = names.length) {

@@ -2,10 +2,17 @@
 import { HoldfastError } from './errors.ts'
 
 /** Error codes that indicate a problem with one repository, so a replica repository may succeed. */
-export const AT_FAULT: readonly string[] = ['STORE_UNREACHABLE', 'STALLED', 'STORE_DENIED', 'NOT_FOUND', 'INTEGRITY', 'SIGNATURE_INVALID']
+export const FALLBACK_ERROR_CODES: readonly string[] = [
+  'STORE_UNREACHABLE',
+  'STALLED',
+  'STORE_DENIED',
+  'NOT_FOUND',
+  'INTEGRITY',
+  'SIGNATURE_INVALID',
+]
 
 /** The error of one repository during a fallback. `place` is the repository name. */
-export interface PlaceFailure {
+export interface RepositoryFailure {
   place: string
   error: HoldfastError
 }
@@ -16,18 +23,18 @@ export interface PlaceFailure {
  * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. All other errors are rethrown.
  * @returns The value (`given`), or undefined if no repository had one, and the errors of the repositories tried.
  */
-export async function firstOf<T>(
-  places: readonly string[],
-  look: (place: string, failures: readonly PlaceFailure[]) => Promise<T | undefined>,
-  goesOn: (error: HoldfastError) => boolean,
-): Promise<{ given: T | undefined; failures: readonly PlaceFailure[] }> {
-  const failures: PlaceFailure[] = []
-  for (const place of places) {
+export async function tryRepositories<T>(
+  repositories: readonly string[],
+  read: (place: string, failures: readonly RepositoryFailure[]) => Promise<T | undefined>,
+  canFallBack: (error: HoldfastError) => boolean,
+): Promise<{ given: T | undefined; failures: readonly RepositoryFailure[] }> {
+  const failures: RepositoryFailure[] = []
+  for (const place of repositories) {
     try {
-      const given = await look(place, failures)
+      const given = await read(place, failures)
       if (given !== undefined) return { given, failures }
     } catch (error) {
-      if (!(error instanceof HoldfastError) || !goesOn(error)) throw error
+      if (!(error instanceof HoldfastError) || !canFallBack(error)) throw error
       failures.push({ place, error })
     }
   }

@@ -1,23 +1,23 @@
 /** Plans PostgreSQL point-in-time recovery: computes the recovery windows, and selects the base backup and timeline for a target. */
 import { HoldfastError } from './errors.ts'
 import {
-  type Archive,
-  branchesOf,
-  divergence,
+  type WalArchiveListing,
+  listBranchTimelines,
+  findDivergenceLsn,
   formatLsn,
   parseLsn,
   parseSegmentName,
-  type Run,
-  runsOf,
-  type Segment,
+  type SegmentRange,
+  listContiguousRanges,
+  type WalSegmentId,
   segmentEnd,
   segmentName,
-  segmentOf,
-  wayOf,
+  segmentNumberAt,
+  listTimelineSpans,
 } from './wal.ts'
 
 /** A recovery target. Exactly one field must be set, apart from the optional `timeline`. */
-export interface TargetMoment {
+export interface RecoveryTargetSpec {
   time?: string
   lsn?: string
   xid?: string
@@ -43,14 +43,14 @@ export interface PitrBase {
 }
 
 /** A range on one timeline in which every moment is recoverable. */
-export interface Window {
+export interface RecoveryWindow {
   timeline: number
   from: { lsn: string; time: string; label: string }
   to: { lsn: string; time: string; wal: string }
   /** Set if only the backup itself can be restored, because the WAL after it was pruned. */
   alone?: true
 }
-export interface Gap {
+export interface RecoveryGap {
   timeline: number
   afterWal: string
   beforeWal: string
@@ -61,9 +61,9 @@ export interface Gap {
   expired?: true
 }
 /** The recoverable ranges of an archive, and the gaps between them. */
-export interface Windows {
-  windows: Window[]
-  gaps: Gap[]
+export interface RecoveryWindows {
+  windows: RecoveryWindow[]
+  gaps: RecoveryGap[]
 }
 
 /** The base backup and timeline that were selected for a target. */
@@ -71,37 +71,40 @@ export interface PitrChoice {
   label: string
   timeline: number
   base: PitrBase
-  window: Window
+  window: RecoveryWindow
 }
 
 /** Engines and stores record whole seconds, so the real time may be up to this much later. */
 const WHOLE_SECOND_MS = 1000
 
-interface Branch {
+interface TimelineCandidate {
   timeline: number
   base: PitrBase
-  window: Window
+  window: RecoveryWindow
 }
 
 /**
  * Returns the recovery windows, each from the first backup in a contiguous range of WAL to the end of that range, and the gaps after the
  * oldest backup.
  */
-export function windowsOf(archive: Archive, bases: readonly PitrBase[]): Windows {
+export function computePitrWindows(archive: WalArchiveListing, bases: readonly PitrBase[]): RecoveryWindows {
   const timelines = [...new Set(archive.segments.flatMap(({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.timeline ?? []))].sort(
     (a, b) => a - b,
   )
-  const windows: Window[] = []
-  const gaps: Gap[] = []
+  const windows: RecoveryWindow[] = []
+  const gaps: RecoveryGap[] = []
   for (const timeline of timelines) {
-    const runs = runsOf(timeline, archive)
-    const own = wayOf(timeline, archive).at(-1)?.from ?? 0
-    const oldest = Math.min(...bases.filter((base) => onWay(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)))
+    const runs = listContiguousRanges(timeline, archive)
+    const own = listTimelineSpans(timeline, archive).at(-1)?.from ?? 0
+    const oldest = Math.min(
+      ...bases.filter((base) => isInTimelineHistory(base, timeline, archive)).map((base) => segmentNumber(base.walStart, archive)),
+    )
     for (const [index, run] of runs.entries()) {
-      const first = basesIn(run, timeline, archive, bases)[0]
+      const first = listBasesInRange(run, timeline, archive, bases)[0]
       const after = runs[index + 1]
-      const expired = after !== undefined && hasExpired(run, after, archive, bases)
-      if (first && run.last.number >= own) windows.push({ ...windowOf(timeline, run, first, archive), ...(expired && { alone: expired }) })
+      const expired = after !== undefined && isPrunedGap(run, after, archive, bases)
+      if (first && run.last.number >= own)
+        windows.push({ ...buildWindow(timeline, run, first, archive), ...(expired && { alone: expired }) })
       if (!after || after.first.number < own || after.first.number < oldest) continue
       gaps.push({
         timeline,
@@ -126,22 +129,22 @@ export function windowsOf(archive: Archive, bases: readonly PitrBase[]): Windows
  */
 export function choosePitrBase(
   all: readonly PitrBase[],
-  target: TargetMoment,
-  archive: Archive,
+  target: RecoveryTargetSpec,
+  archive: WalArchiveListing,
   options: { systemId?: string } = {},
 ): PitrChoice {
-  const goal = goalOf(target)
-  const bases = ofSystem(all, options.systemId)
-  const timelines = target.timeline === undefined ? branchesOf(archive) : [target.timeline]
-  const reach = timelines.flatMap((timeline) => branchesTo(goal, timeline, archive, bases))
-  const [only, ...others] = withoutShared(reach, goal, archive)
-  if (!only) throw outOfRange(target, windowsOf(archive, bases), archive, timelines)
-  if (others.length > 0) throw ambiguous(target, [only, ...others])
+  const goal = parseRecoveryTarget(target)
+  const bases = filterBySystemId(all, options.systemId)
+  const timelines = target.timeline === undefined ? listBranchTimelines(archive) : [target.timeline]
+  const reach = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
+  const [only, ...others] = dropEquivalentTimelines(reach, goal, archive)
+  if (!only) throw outOfRangeError(target, computePitrWindows(archive, bases), archive, timelines)
+  if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])
   return { label: only.base.label, timeline: only.timeline, base: only.base, window: only.window }
 }
 
 /** A parsed target. `at` is in epoch milliseconds. */
-type Goal =
+type ParsedTarget =
   | { kind: 'time'; at: number }
   | { kind: 'lsn'; lsn: bigint }
   | { kind: 'xid'; xid: bigint }
@@ -153,17 +156,18 @@ type Goal =
  *
  * @throws INPUT_INVALID unless exactly one well-formed target is set. A time must include its UTC offset.
  */
-export function goalOf(target: TargetMoment): Goal {
+export function parseRecoveryTarget(target: RecoveryTargetSpec): ParsedTarget {
   const named = (['time', 'lsn', 'xid', 'name'] as const).filter((key) => target[key] !== undefined)
-  if (named.length + (target.latest ? 1 : 0) !== 1) throw badTarget('a target needs exactly one of time, lsn, xid, name, latest')
+  if (named.length + (target.latest ? 1 : 0) !== 1) throw invalidTargetError('a target needs exactly one of time, lsn, xid, name, latest')
   if (target.time !== undefined) {
     const at = Date.parse(target.time)
-    if (!/T.*(Z|[+-]\d\d:?\d\d)$/.test(target.time) || Number.isNaN(at)) throw badTarget(`"${target.time}" is not a time with its offset`)
+    if (!/T.*(Z|[+-]\d\d:?\d\d)$/.test(target.time) || Number.isNaN(at))
+      throw invalidTargetError(`"${target.time}" is not a time with its offset`)
     return { kind: 'time', at }
   }
   if (target.lsn !== undefined) return { kind: 'lsn', lsn: parseLsn(target.lsn) }
   if (target.xid !== undefined) {
-    if (!/^\d{1,20}$/.test(target.xid)) throw badTarget(`"${target.xid}" is not the number of a transaction`)
+    if (!/^\d{1,20}$/.test(target.xid)) throw invalidTargetError(`"${target.xid}" is not the number of a transaction`)
     return { kind: 'xid', xid: BigInt(target.xid) }
   }
   if (target.name !== undefined) return { kind: 'name', name: target.name }
@@ -171,16 +175,16 @@ export function goalOf(target: TargetMoment): Goal {
 }
 
 /** Returns the newest usable base backup on the timeline, or an empty list if the target is not reachable on it. */
-function branchesTo(goal: Goal, timeline: number, archive: Archive, bases: readonly PitrBase[]): Branch[] {
-  const runs = runsOf(timeline, archive)
-    .map((run) => ({ run, usable: basesIn(run, timeline, archive, bases) }))
+function findCandidates(goal: ParsedTarget, timeline: number, archive: WalArchiveListing, bases: readonly PitrBase[]): TimelineCandidate[] {
+  const runs = listContiguousRanges(timeline, archive)
+    .map((run) => ({ run, usable: listBasesInRange(run, timeline, archive, bases) }))
     .filter(({ usable }) => usable.length > 0)
-  const end = runsOf(timeline, archive).at(-1)?.last.number
-  const branch = ({ run, usable }: (typeof runs)[number], base: PitrBase): Branch[] => [
-    { timeline, base, window: windowOf(timeline, run, usable[0] as PitrBase, archive) },
+  const end = listContiguousRanges(timeline, archive).at(-1)?.last.number
+  const branch = ({ run, usable }: (typeof runs)[number], base: PitrBase): TimelineCandidate[] => [
+    { timeline, base, window: buildWindow(timeline, run, usable[0] as PitrBase, archive) },
   ]
   for (const candidate of runs.toReversed()) {
-    const base = baseFor(goal, candidate.usable, candidate.run, candidate.run.last.number === end, archive)
+    const base = selectBaseInRange(goal, candidate.usable, candidate.run, candidate.run.last.number === end, archive)
     if (base) return branch(candidate, base)
   }
   // The position of a transaction ID or of a foreign restore point is unknown. The oldest backup of the newest WAL range is the most likely
@@ -189,7 +193,13 @@ function branchesTo(goal: Goal, timeline: number, archive: Archive, bases: reado
   return newest && (goal.kind === 'xid' || goal.kind === 'name') ? branch(newest, newest.usable[0] as PitrBase) : []
 }
 
-function baseFor(goal: Goal, usable: PitrBase[], run: Run, lastRun: boolean, archive: Archive): PitrBase | undefined {
+function selectBaseInRange(
+  goal: ParsedTarget,
+  usable: PitrBase[],
+  run: SegmentRange,
+  lastRun: boolean,
+  archive: WalArchiveListing,
+): PitrBase | undefined {
   const newest = (fits: (base: PitrBase) => boolean) => usable.findLast(fits)
   switch (goal.kind) {
     case 'time':
@@ -212,28 +222,33 @@ function baseFor(goal: Goal, usable: PitrBase[], run: Run, lastRun: boolean, arc
 }
 
 /** Removes timelines that have not diverged from an earlier candidate at the target, because they yield the same state. */
-function withoutShared(reach: Branch[], goal: Goal, archive: Archive): Branch[] {
-  return reach.filter((branch, index) => !reach.slice(0, index).some((earlier) => beforeParting(goal, earlier, branch, archive)))
+function dropEquivalentTimelines(reach: TimelineCandidate[], goal: ParsedTarget, archive: WalArchiveListing): TimelineCandidate[] {
+  return reach.filter((branch, index) => !reach.slice(0, index).some((earlier) => isBeforeFork(goal, earlier, branch, archive)))
 }
 
-function beforeParting(goal: Goal, one: Branch, other: Branch, archive: Archive): boolean {
-  const parted = divergence(one.timeline, other.timeline, archive.histories)
+function isBeforeFork(goal: ParsedTarget, one: TimelineCandidate, other: TimelineCandidate, archive: WalArchiveListing): boolean {
+  const parted = findDivergenceLsn(one.timeline, other.timeline, archive.histories)
   if (parted === undefined) return false
   if (goal.kind === 'lsn') return goal.lsn <= parted
   if (goal.kind !== 'time') return false
   // The time of the fork is unknown, but it is later than the time at which the preceding segment was archived.
   const before = archive.segments.filter(
-    ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentOf(parted, archive.segmentBytes) - 1,
+    ({ wal }) => parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(parted, archive.segmentBytes) - 1,
   )
   return before.some(({ storedAt }) => goal.at <= Date.parse(storedAt))
 }
 
 /** Returns the backups in the timeline's history whose own WAL is inside the range, sorted by end LSN. */
-export function basesIn<Base extends PitrBase>(run: Run, timeline: number, archive: Archive, bases: readonly Base[]): Base[] {
+export function listBasesInRange<Base extends PitrBase>(
+  run: SegmentRange,
+  timeline: number,
+  archive: WalArchiveListing,
+  bases: readonly Base[],
+): Base[] {
   return bases
     .filter(
       (base) =>
-        onWay(base, timeline, archive) &&
+        isInTimelineHistory(base, timeline, archive) &&
         segmentNumber(base.walStart, archive) >= run.first.number &&
         segmentNumber(base.walStop, archive) <= run.last.number,
     )
@@ -241,7 +256,7 @@ export function basesIn<Base extends PitrBase>(run: Run, timeline: number, archi
 }
 
 /** True if the backup is on the timeline, or ended on an ancestor timeline before the fork. */
-export function onWay(base: PitrBase, timeline: number, { histories }: Archive): boolean {
+export function isInTimelineHistory(base: PitrBase, timeline: number, { histories }: WalArchiveListing): boolean {
   if (base.timeline === timeline) return true
   const fork = histories[timeline]?.find((ancestor) => ancestor.timeline === base.timeline)
   return fork !== undefined && parseLsn(base.lsnStop) <= parseLsn(fork.lsn)
@@ -251,13 +266,13 @@ export function onWay(base: PitrBase, timeline: number, { histories }: Archive):
  * True if retention caused the gap: it starts at the end of one backup and ends at the start of another.
  * A gap from failed archiving cannot start there, because the restore point after a backup is archived before the backup is published.
  */
-function hasExpired(run: Run, after: Run, archive: Archive, bases: readonly PitrBase[]): boolean {
-  const at = (name: 'walStart' | 'walStop', segment: Segment) =>
+function isPrunedGap(run: SegmentRange, after: SegmentRange, archive: WalArchiveListing, bases: readonly PitrBase[]): boolean {
+  const at = (name: 'walStart' | 'walStop', segment: WalSegmentId) =>
     bases.some((base) => base[name] === segmentName(segment, archive.segmentBytes))
   return at('walStop', run.last) && at('walStart', after.first)
 }
 
-function windowOf(timeline: number, run: Run, first: PitrBase, archive: Archive): Window {
+function buildWindow(timeline: number, run: SegmentRange, first: PitrBase, archive: WalArchiveListing): RecoveryWindow {
   return {
     timeline,
     from: { lsn: first.lsnStop, time: first.stoppedAt, label: first.label },
@@ -269,13 +284,13 @@ function windowOf(timeline: number, run: Run, first: PitrBase, archive: Archive)
   }
 }
 
-function segmentNumber(wal: string, archive: Archive): number {
+function segmentNumber(wal: string, archive: WalArchiveListing): number {
   const segment = parseSegmentName(wal, archive.segmentBytes)
   if (!segment) throw new HoldfastError('INTEGRITY', `"${wal}" is not the name of a WAL segment`, { object: wal })
   return segment.number
 }
 
-function ofSystem(all: readonly PitrBase[], systemId: string | undefined): PitrBase[] {
+function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined): PitrBase[] {
   const bases = all.filter((base) => systemId === undefined || base.systemId === systemId)
   if (bases.length > 0) return bases
   const other = all[0]
@@ -290,14 +305,19 @@ function ofSystem(all: readonly PitrBase[], systemId: string | undefined): PitrB
   })
 }
 
-function outOfRange(target: TargetMoment, { windows, gaps }: Windows, archive: Archive, timelines: number[]): HoldfastError {
+function outOfRangeError(
+  target: RecoveryTargetSpec,
+  { windows, gaps }: RecoveryWindows,
+  archive: WalArchiveListing,
+  timelines: number[],
+): HoldfastError {
   const shown = windows.filter((window) => timelines.includes(window.timeline) && !window.alone)
   const [first, last] = [shown[0]?.from, shown.at(-1)?.to]
   const range =
     first && last
       ? `the first recoverable moment is ${first.time} (${first.lsn}), the last ${last.time} (${last.lsn})`
       : 'there is no backup with its WAL'
-  const passed = new Set(timelines.flatMap((timeline) => wayOf(timeline, archive).map((stretch) => stretch.timeline)))
+  const passed = new Set(timelines.flatMap((timeline) => listTimelineSpans(timeline, archive).map((stretch) => stretch.timeline)))
   const holes = gaps
     .filter((gap) => passed.has(gap.timeline) && !gap.expired)
     .map((gap) => `${gap.missing} WAL segments between ${gap.afterWal} and ${gap.beforeWal} are missing`)
@@ -312,7 +332,7 @@ function outOfRange(target: TargetMoment, { windows, gaps }: Windows, archive: A
   )
 }
 
-function ambiguous(target: TargetMoment, branches: Branch[]): HoldfastError {
+function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCandidate[]): HoldfastError {
   const timelines = branches.map((branch) => branch.timeline)
   return new HoldfastError(
     'TARGET_AMBIGUOUS',
@@ -326,7 +346,7 @@ function ambiguous(target: TargetMoment, branches: Branch[]): HoldfastError {
 }
 
 /** Formats a target for a message, such as `lsn 0/3000148 on timeline 2`. */
-export function describeTarget(target: TargetMoment): string {
+export function describeTarget(target: RecoveryTargetSpec): string {
   const { timeline, latest, ...rest } = target
   const what = latest
     ? 'the latest state'
@@ -337,7 +357,7 @@ export function describeTarget(target: TargetMoment): string {
   return timeline === undefined ? what : `${what} on timeline ${timeline}`
 }
 
-function badTarget(message: string): HoldfastError {
+function invalidTargetError(message: string): HoldfastError {
   return new HoldfastError('INPUT_INVALID', message, {
     object: 'target',
     next: 'for example {"time": "2025-10-18T21:45:30+00:00"}, {"lsn": "0/3000148"} or {"latest": true}',

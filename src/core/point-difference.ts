@@ -26,11 +26,11 @@ export interface PointDifference {
 }
 
 /** Compares artifacts by content digest, and inventory entries, tables and sequences by name. */
-export function differenceOf(from: Manifest, to: Manifest): PointDifference {
-  return { source: to.source, from: from.id, to: to.id, ...filesOf(from, to), facts: factChanges(factsOf(from), factsOf(to)) }
+export function diffManifests(from: Manifest, to: Manifest): PointDifference {
+  return { source: to.source, from: from.id, to: to.id, ...diffArtifacts(from, to), facts: diffFacts(collectFacts(from), collectFacts(to)) }
 }
 
-function filesOf(from: Manifest, to: Manifest): Pick<PointDifference, 'files' | 'unknown'> {
+function diffArtifacts(from: Manifest, to: Manifest): Pick<PointDifference, 'files' | 'unknown'> {
   const before = new Map(from.artifacts.map((artifact) => [artifact.part, artifact]))
   const files: PointDifference['files'] = { added: [], changed: [], removed: [], same: 0 }
   const unknown: string[] = []
@@ -49,7 +49,7 @@ function filesOf(from: Manifest, to: Manifest): Pick<PointDifference, 'files' | 
 }
 
 /** Merges the inventory and the database content of a manifest into one inventory. */
-function factsOf({ inventory = {}, content, schemaVersion }: Manifest): Inventory {
+function collectFacts({ inventory = {}, content, schemaVersion }: Manifest): Inventory {
   const facts: Inventory = { ...inventory, ...(schemaVersion !== undefined && { application: { 'schema version': schemaVersion } }) }
   if (!content) return facts
   for (const [name, { rows, digest }] of Object.entries(content.tables)) facts[`table ${name}`] = { rows, digest }
@@ -59,7 +59,7 @@ function factsOf({ inventory = {}, content, schemaVersion }: Manifest): Inventor
   return facts
 }
 
-function factChanges(from: Inventory, to: Inventory): FactChange[] {
+function diffFacts(from: Inventory, to: Inventory): FactChange[] {
   const things = [...new Set([...Object.keys(from), ...Object.keys(to)])].sort()
   return things.flatMap((thing) => {
     const [before = {}, after = {}] = [from[thing], to[thing]]

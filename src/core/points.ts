@@ -19,13 +19,13 @@ export const isFutureDated = ({ createdAt }: Pick<PointSummary, 'createdAt'>, no
  * Returns the newest recovery point. A safety backup is returned only if there is no other, because it contains the state that a restore
  * replaced.
  */
-export function newestOf(points: readonly PointSummary[]): PointSummary | undefined {
+export function findNewestPoint(points: readonly PointSummary[]): PointSummary | undefined {
   const sorted = [...points].sort(newestFirst)
   return sorted.find(({ kind }) => kind !== 'pre_restore') ?? sorted[0]
 }
 
 /** A selected recovery point. */
-export interface Choice {
+export interface PointSelection {
   id: string
   /** Warnings for the operator who restores it. */
   warnings: string[]
@@ -35,24 +35,24 @@ export interface Choice {
  * Selects the newest recovery point without a failed verification, or the newest if all failed. The warnings name the newer
  * ones that were skipped. Recovery points dated after `now` (epoch milliseconds) rank last, because their real age is unknown.
  */
-export function soundestOf(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): Choice | undefined {
+export function selectDefaultPoint(points: readonly PointSummary[], now = Number.POSITIVE_INFINITY): PointSelection | undefined {
   const regular = points.filter(({ kind }) => kind !== 'pre_restore')
   const isFuture = (point: PointSummary) => isFutureDated(point, now)
   const sorted = (regular.length > 0 ? regular : points).toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
-  const at = sorted.findIndex((point) => objectionTo(point, points) === undefined)
+  const at = sorted.findIndex((point) => describeVerificationFailure(point, points) === undefined)
   const chosen = sorted[Math.max(at, 0)]
   if (!chosen) return undefined
-  const passedOver = sorted
+  const skipped = sorted
     .slice(0, Math.max(at, 0))
-    .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${objectionTo(point, points)}`)
+    .map((point) => `${point.id} ${isFuture(chosen) ? '' : 'is newer, but '}was not used: ${describeVerificationFailure(point, points)}`)
   const future = sorted.find(isFuture)
   const wrongClock = future ? [`${future.id} is dated in the future. Check this machine's clock, and name a recovery point to be sure`] : []
-  return { id: chosen.id, warnings: [...wrongClock, ...passedOver, ...warningsOf(chosen, points)] }
+  return { id: chosen.id, warnings: [...wrongClock, ...skipped, ...listPointWarnings(chosen, points)] }
 }
 
 /** Returns the warnings for restoring a recovery point: a failed verification, or that it is a safety backup. */
-export function warningsOf(point: PointSummary, points: readonly PointSummary[]): string[] {
-  const why = objectionTo(point, points)
+export function listPointWarnings(point: PointSummary, points: readonly PointSummary[]): string[] {
+  const why = describeVerificationFailure(point, points)
   return [
     ...(why === undefined ? [] : [`${point.id}: ${why}`]),
     ...(point.kind === 'pre_restore' ? [`${point.id} is the safety backup of a restore`] : []),
@@ -62,7 +62,7 @@ export function warningsOf(point: PointSummary, points: readonly PointSummary[])
 /**
  * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed. Otherwise returns undefined.
  */
-export function objectionTo({ proof, good, parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
+export function describeVerificationFailure({ proof, good, parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   if (proof?.ok === false) return `its verification (${proof.depth}) FAILED`
   if (good) return undefined
   const bad = findFailed(parents, points)
@@ -86,7 +86,7 @@ function findFailed(ids: readonly string[], points: readonly PointSummary[]): Po
 }
 
 /** Returns the base for an incremental backup: the newest recovery point, or undefined if it may be damaged. */
-export function baseOfIncremental(points: readonly PointSummary[]): PointSummary | undefined {
+export function selectIncrementalBase(points: readonly PointSummary[]): PointSummary | undefined {
   return unlessSuspect(points.toSorted(newestFirst)[0], points)
 }
 
@@ -94,7 +94,7 @@ export function baseOfIncremental(points: readonly PointSummary[]): PointSummary
  * Returns the recovery point that a dump may share objects with: the newest without dependencies, or undefined if it may be damaged.
  * If each dump shared objects with its predecessor, they would form a chain, and retention could never prune any of them.
  */
-export function baseOfDump(points: readonly PointSummary[]): PointSummary | undefined {
+export function selectDumpBase(points: readonly PointSummary[]): PointSummary | undefined {
   const standalone = points.filter(({ kind, parents }) => kind !== 'pre_restore' && parents.length === 0)
   return unlessSuspect(standalone.sort(newestFirst)[0], points)
 }

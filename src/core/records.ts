@@ -7,7 +7,7 @@ import { z } from 'zod'
 import { POINT_KINDS } from './ids.ts'
 
 const bytes = z.number().int().nonnegative()
-const when = z.iso.datetime({ offset: true })
+const isoTime = z.iso.datetime({ offset: true })
 const hex = z.string().regex(/^[0-9a-f]{64}$/)
 
 export const signatureSchema = z.object({ keyId: z.string(), algorithm: z.literal('ed25519'), value: z.string() })
@@ -16,7 +16,7 @@ export type Signature = z.infer<typeof signatureSchema>
 
 /** The data of one entry in a pg_dump archive. A block without `id` continues the entry from the previous object. */
 const blockSchema = z.object({ id: z.number().int().optional(), kind: z.number().int().optional(), bytes })
-export type Block = z.infer<typeof blockSchema>
+export type DumpBlock = z.infer<typeof blockSchema>
 
 /** One stored object of a recovery point. */
 export const artifactSchema = z.looseObject({
@@ -63,7 +63,7 @@ export const contentSchema = z.object({
   /** SHA-256 of the normalised DDL. */
   schema: z.string(),
 })
-export type Content = z.infer<typeof contentSchema>
+export type DatabaseContent = z.infer<typeof contentSchema>
 
 /**
  * The contents of a recovery point as named values that a verification compares, like `{ "stream ORDERS": { messages: 10 } }`.
@@ -86,13 +86,13 @@ export const referenceSchema = z.looseObject({
   /** BLAKE3 of pgBackRest's own manifest of this backup. */
   manifestDigest: hex,
 })
-export type Reference = z.infer<typeof referenceSchema>
+export type EngineBackupReference = z.infer<typeof referenceSchema>
 
 /** A loss of data that the shrink guard detected. */
 export const shrinkSchema = z.object({
   /** The first recovery point that showed the loss, and its `createdAt`. */
   id: z.string(),
-  at: when,
+  at: isoTime,
   /** The earlier recovery point that is held. */
   heldId: z.string(),
   /** `bytes`, or a name in `counts`. `before` is its value in `heldId`, and `after` its value in `id`. */
@@ -130,8 +130,8 @@ export const manifestSchema = z.looseObject({
   id: z.string(),
   driver: z.string(),
   kind: z.enum(POINT_KINDS),
-  createdAt: when,
-  completedAt: when,
+  createdAt: isoTime,
+  completedAt: isoTime,
   description: z.string().optional(),
   schemaVersion: z.union([z.string(), z.number()]).optional(),
   tags: z.array(z.string()),
@@ -145,11 +145,11 @@ export const manifestSchema = z.looseObject({
   /** The shrink that was unaccepted when this manifest was published. */
   shrink: shrinkSchema.optional(),
   /** `createdAt` of the newest recovery point whose size a person had accepted by then. */
-  shrinkAcceptedUpTo: when.optional(),
+  shrinkAcceptedUpTo: isoTime.optional(),
   artifacts: z.array(artifactSchema),
   reference: referenceSchema.optional(),
   consistency: z.looseObject({
-    time: when,
+    time: isoTime,
     lsn: z.string().optional(),
     timeline: z.number().int().optional(),
     systemId: z.string().optional(),
@@ -176,34 +176,34 @@ export type Manifest = z.infer<typeof manifestSchema>
 /**
  * Verification depths, from cheapest to most thorough: list the objects, read them, restore them, and compare the restored data in full.
  */
-export const PROOF_DEPTHS = ['list', 'read', 'restore', 'full'] as const
-export type ProofDepth = (typeof PROOF_DEPTHS)[number]
+export const VERIFICATION_DEPTHS = ['list', 'read', 'restore', 'full'] as const
+export type VerificationDepth = (typeof VERIFICATION_DEPTHS)[number]
 
-export const assertionSchema = z.object({ name: z.string(), ok: z.boolean(), expected: z.string(), actual: z.string() })
+export const checkResultSchema = z.object({ name: z.string(), ok: z.boolean(), expected: z.string(), actual: z.string() })
 /** The result of one check in a verification. */
-export type Assertion = z.infer<typeof assertionSchema>
+export type VerificationCheck = z.infer<typeof checkResultSchema>
 
 /** The record of one verification of a recovery point. */
-export const proofSchema = z.looseObject({
+export const verificationRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('proof'),
   source: z.string(),
   id: z.string(),
-  depth: z.enum(PROOF_DEPTHS),
+  depth: z.enum(VERIFICATION_DEPTHS),
   ok: z.boolean(),
-  startedAt: when,
-  completedAt: when,
+  startedAt: isoTime,
+  completedAt: isoTime,
   seconds: z.number(),
   where: z.string(),
   /** BLAKE3 of the verified manifest. */
   manifestDigest: hex,
-  assertions: z.array(assertionSchema),
+  assertions: z.array(checkResultSchema),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
 })
 /** The record of one verification of a recovery point. */
-export type Proof = z.infer<typeof proofSchema>
+export type VerificationRecord = z.infer<typeof verificationRecordSchema>
 
 /** A record that protects a recovery point from deletion, or releases it. */
 export const holdSchema = z.looseObject({
@@ -217,18 +217,18 @@ export const holdSchema = z.looseObject({
   acceptsShrink: z.string().optional(),
   actor: z.string(),
   reason: z.string(),
-  at: when,
+  at: isoTime,
   signature: signatureSchema.optional(),
 })
 export type Hold = z.infer<typeof holdSchema>
 
 /** The record of a key rotation: new age headers for the artifacts of a recovery point. */
-export const keyNoteSchema = z.looseObject({
+export const keyRotationRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('keys'),
   source: z.string(),
   id: z.string(),
-  at: when,
+  at: isoTime,
   /** The age recipients that can decrypt, with these headers, every artifact in the recovery point's own `data/`. */
   recipients: z.array(z.string()).min(1),
   headers: z.array(z.object({ key: z.string(), header: z.string() })),
@@ -236,17 +236,17 @@ export const keyNoteSchema = z.looseObject({
   runId: z.string(),
   signature: signatureSchema.optional(),
 })
-export type KeyNote = z.infer<typeof keyNoteSchema>
+export type KeyRotationRecord = z.infer<typeof keyRotationRecordSchema>
 
 /** An entry of the audit log. The entries of each writer are numbered and form a hash chain. */
-export const evidenceSchema = z.looseObject({
+export const auditRecordSchema = z.looseObject({
   format: z.literal('holdfast/v1'),
   type: z.literal('evidence'),
   writer: z.string(),
   number: z.number().int().positive(),
   /** BLAKE3 of the previous record. Absent in the first record. */
   previous: hex.optional(),
-  at: when,
+  at: isoTime,
   /** The workflow type of the recorded run. */
   workflow: z.string(),
   workflowId: z.string(),
@@ -255,7 +255,7 @@ export const evidenceSchema = z.looseObject({
   report: z.unknown(),
   signature: signatureSchema.optional(),
 })
-export type Evidence = z.infer<typeof evidenceSchema>
+export type AuditRecord = z.infer<typeof auditRecordSchema>
 
 /** The summary of a recovery point in listings. It is cached in the index and can always be rebuilt from the records. */
 export interface PointSummary {
@@ -291,7 +291,7 @@ export interface PointSummary {
    */
   storageClasses?: string[]
   /** The deepest verification that passed. `ok` is false while a failure is uncleared; a shallower verification does not clear it. */
-  proof?: { depth: ProofDepth; at: string; ok: boolean }
+  proof?: { depth: VerificationDepth; at: string; ok: boolean }
   /** True if it was verified at the depth `restore` or `full`, no later verification failed, and no earlier failure is uncleared. */
   good: boolean
   /** IDs of the keys that signed its manifest, verifications and holds. */

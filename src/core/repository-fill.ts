@@ -1,9 +1,9 @@
 /** Size limits of a repository: a warning threshold, and a cap above which backups are refused. Nothing is deleted to free space. */
-import { bytesOf, sizeText } from './duration.ts'
+import { parseSizeBytes, formatConfigSize } from './duration.ts'
 import { HoldfastError } from './errors.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst } from './points.ts'
-import { standingFailures } from './proofs.ts'
+import { findUnclearedFailures } from './proofs.ts'
 import type { PointSummary } from './records.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */
@@ -13,7 +13,7 @@ export interface RepositoryLimit {
 }
 
 /** The space that the recovery points of a repository use, and its limits. */
-export interface RepositoryFill {
+export interface RepositoryUsage {
   repository: string
   usedBytes: number
   warnBytes?: number
@@ -23,9 +23,13 @@ export interface RepositoryFill {
 }
 
 /** Sums the stored bytes of the recovery points in a repository, and compares the total with its limits. */
-export function fillOf(repository: string, { warn, cap }: RepositoryLimit, points: readonly PointSummary[]): RepositoryFill {
+export function computeRepositoryUsage(
+  repository: string,
+  { warn, cap }: RepositoryLimit,
+  points: readonly PointSummary[],
+): RepositoryUsage {
   const usedBytes = points.reduce((sum, { storedBytes }) => sum + storedBytes, 0)
-  const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : bytesOf(size)))
+  const [warnBytes, capBytes] = [warn, cap].map((size) => (size === undefined ? undefined : parseSizeBytes(size)))
   const state =
     usedBytes >= (capBytes ?? Number.POSITIVE_INFINITY) ? 'full' : usedBytes > (warnBytes ?? Number.POSITIVE_INFINITY) ? 'warn' : 'ok'
   return { repository, usedBytes, state, ...(warnBytes !== undefined && { warnBytes }), ...(capBytes !== undefined && { capBytes }) }
@@ -35,7 +39,7 @@ export function fillOf(repository: string, { warn, cap }: RepositoryLimit, point
 const NEVER_REFUSED: readonly PointKind[] = ['pre_restore', 'post_failover']
 
 /** A backup that is about to start. */
-export interface Wanted {
+export interface PlannedBackup {
   source: string
   kind: PointKind
   /** The current size of the source. It is used only for the first backup, when the stored size cannot be estimated from earlier ones. */
@@ -48,38 +52,42 @@ export interface Wanted {
  * @returns A warning if the backup would exceed the warning threshold.
  * @throws REPOSITORY_FULL if it would exceed the cap, unless its kind is exempt.
  */
-export function admit(fill: RepositoryFill, points: readonly PointSummary[], { source, kind, estimateBytes }: Wanted): string | undefined {
-  const { repository, usedBytes, warnBytes, capBytes } = fill
+export function checkRepositoryQuota(
+  usage: RepositoryUsage,
+  points: readonly PointSummary[],
+  { source, kind, estimateBytes }: PlannedBackup,
+): string | undefined {
+  const { repository, usedBytes, warnBytes, capBytes } = usage
   const likely =
-    likelyBytes(
+    estimateStoredBytes(
       points.filter((point) => point.source === source),
       kind,
     ) ?? estimateBytes
-  const holds = `the repository ${repository} holds ${sizeText(usedBytes)} of recovery points`
-  const beyond = usedBytes + likely
-  if (capBytes !== undefined && beyond > capBytes && !NEVER_REFUSED.includes(kind))
+  const holds = `the repository ${repository} holds ${formatConfigSize(usedBytes)} of recovery points`
+  const projectedBytes = usedBytes + likely
+  if (capBytes !== undefined && projectedBytes > capBytes && !NEVER_REFUSED.includes(kind))
     throw new HoldfastError(
       'REPOSITORY_FULL',
-      `${holds}, and this backup would bring it to about ${sizeText(beyond)}: its limit is ${sizeText(capBytes)}`,
+      `${holds}, and this backup would bring it to about ${formatConfigSize(projectedBytes)}: its limit is ${formatConfigSize(capBytes)}`,
       {
         object: repository,
-        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.cap if the store has space${blocked(points)}`,
+        next: `see what pruning would free: holdfast prune --dry-run. Or release holds, keep less, or raise repositories.${repository}.limit.cap if the store has space${describeBlockedPruning(points)}`,
       },
     )
-  if (warnBytes === undefined || beyond <= warnBytes) return undefined
-  const end = capBytes === undefined ? '' : `. Backups stop at ${sizeText(capBytes)}`
-  return `${holds}, and about ${sizeText(beyond)} with this backup: more than ${sizeText(warnBytes)}${end}`
+  if (warnBytes === undefined || projectedBytes <= warnBytes) return undefined
+  const end = capBytes === undefined ? '' : `. Backups stop at ${formatConfigSize(capBytes)}`
+  return `${holds}, and about ${formatConfigSize(projectedBytes)} with this backup: more than ${formatConfigSize(warnBytes)}${end}`
 }
 
 /** Returns the stored size of the last backup of this kind or, as an upper bound, of the source's largest backup. */
-function likelyBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
+function estimateStoredBytes(own: readonly PointSummary[], kind: PointKind): number | undefined {
   const last = own.filter((point) => point.kind === kind).sort(newestFirst)[0]
   return last?.storedBytes ?? (own.length > 0 ? Math.max(...own.map(({ storedBytes }) => storedBytes)) : undefined)
 }
 
-function blocked(points: readonly PointSummary[]): string {
+function describeBlockedPruning(points: readonly PointSummary[]): string {
   const sources = [...new Set(points.map(({ source }) => source))]
-  const unhealthy = sources.filter((source) => standingFailures(points.filter((point) => point.source === source)).length > 0)
+  const unhealthy = sources.filter((source) => findUnclearedFailures(points.filter((point) => point.source === source)).length > 0)
   return unhealthy.length === 0
     ? ''
     : `. Nothing of ${unhealthy.join(', ')} is deleted until a newer recovery point passes verification: holdfast verify ${unhealthy[0]}`

@@ -1,7 +1,7 @@
 /** Decides which recovery points to keep and which to prune. It has no side effects, so a dry run and a real run get the same plan. */
-import { seconds } from './duration.ts'
+import { parseDurationSeconds } from './duration.ts'
 import type { PointKind } from './ids.ts'
-import { isFutureDated, newestFirst, objectionTo } from './points.ts'
+import { isFutureDated, newestFirst, describeVerificationFailure } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { findDeclineReference, findShrinkHold } from './shrink.ts'
 
@@ -35,9 +35,9 @@ export interface RetentionPlan {
 }
 
 /** Retention period of the safety backup that is taken before a restore in place. */
-export const SAFETY_COPY_DAYS = 7
+export const SAFETY_BACKUP_DAYS = 7
 
-interface Done {
+interface RetentionOutcome {
   delete: readonly unknown[]
   locked: readonly unknown[]
   needed?: readonly unknown[]
@@ -48,7 +48,7 @@ interface Done {
 }
 
 /** True if a retention run was blocked, could not delete expired data, or found an object that does not match its manifest. */
-export const fellShort = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: Done): boolean =>
+export const isRetentionDegraded = ({ failed, needed, locked, archive, logs = [], moved, delete: listed }: RetentionOutcome): boolean =>
   failed !== undefined ||
   archive?.unhealthy === true ||
   logs.some((log) => log.unhealthy === true || log.locked !== undefined) ||
@@ -56,8 +56,8 @@ export const fellShort = ({ failed, needed, locked, archive, logs = [], moved, d
   moved?.unlike !== undefined ||
   (locked.length > 0 && locked.length === listed.length)
 
-type Kept = Map<PointSummary, string[]>
-interface Rule {
+type KeepReasons = Map<PointSummary, string[]>
+interface CountRule {
   name: string
   count: number
   bucketOf(point: PointSummary): string
@@ -78,7 +78,9 @@ export function planRetention(
   const plan: RetentionPlan = { keep: [], delete: [] }
   for (const source of [...new Set(points.map((point) => point.source))].sort()) {
     const own = points.filter((point) => point.source === source).sort(newestFirst)
-    const kept = healthy ? keptOf(own, rules, now) : new Map(own.map((point) => [point, ['a verification failed: nothing is deleted']]))
+    const kept = healthy
+      ? collectKeepReasons(own, rules, now)
+      : new Map(own.map((point) => [point, ['a verification failed: nothing is deleted']]))
     for (const point of own) {
       const reasons = kept.get(point)
       if (reasons) plan.keep.push({ source, id: point.id, reasons })
@@ -88,8 +90,8 @@ export function planRetention(
   return plan
 }
 
-function keptOf(all: PointSummary[], rules: RetentionRules, now: Date): Kept {
-  const kept: Kept = new Map()
+function collectKeepReasons(all: PointSummary[], rules: RetentionRules, now: Date): KeepReasons {
+  const kept: KeepReasons = new Map()
   const keep = (point: PointSummary | undefined, reason: string) => {
     if (point) kept.set(point, [...(kept.get(point) ?? []), reason])
   }
@@ -104,14 +106,15 @@ function keptOf(all: PointSummary[], rules: RetentionRules, now: Date): Kept {
   for (const point of points) if (point.held && point !== shrinkHold) keep(point, 'held')
   if (rules.keepDeclineReference) keep(findDeclineReference(points), 'largest recent backup, and the source is smaller now')
   if (rules.pitrWindow)
-    for (const point of basesOf(points, rules.pitrWindow, now))
+    for (const point of selectWindowBases(points, rules.pitrWindow, now))
       keep(point, `recovery to any moment of the last ${rules.pitrWindow} needs it`)
   for (const point of points)
-    if (point.kind === 'pre_restore' && isFreshCopy(point, now)) keep(point, `safety backup of the last ${SAFETY_COPY_DAYS} days`)
-  for (const { of, group, rules: own } of groupsOf(regular, rules)) {
-    for (const [point, name] of keptBy(group, own, now)) if (!kept.get(point)?.includes(of + name)) keep(point, of + name)
+    if (point.kind === 'pre_restore' && isRecentSafetyBackup(point, now))
+      keep(point, `safety backup of the last ${SAFETY_BACKUP_DAYS} days`)
+  for (const { of, group, rules: own } of groupByRules(regular, rules)) {
+    for (const [point, name] of applyKeepRules(group, own, now)) if (!kept.get(point)?.includes(of + name)) keep(point, of + name)
   }
-  keepWhatTheseNeed(all, kept, keep)
+  keepDependencies(all, kept, keep)
   return kept
 }
 
@@ -119,17 +122,18 @@ function keptOf(all: PointSummary[], rules: RetentionRules, now: Date): Kept {
  * Returns the base backups for the recovery window: the newest recovery point from before the window or, if there is none, the oldest.
  * If that recovery point or a dependency failed verification, one without failures is kept as well.
  */
-function basesOf(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
-  const isOlder = (point: PointSummary) => ageSeconds({ createdAt: point.completedAt }, now) >= seconds(window)
-  const isSound = (point: PointSummary) => objectionTo(point, points) === undefined
+function selectWindowBases(points: readonly PointSummary[], window: string, now: Date): Set<PointSummary> {
+  const isOlder = (point: PointSummary) => ageSeconds({ createdAt: point.completedAt }, now) >= parseDurationSeconds(window)
+  const isUsable = (point: PointSummary) => describeVerificationFailure(point, points) === undefined
   const older = points.filter((point) => point.kind !== 'pre_restore' && isOlder(point))
   const newest = older.find(({ proof }) => proof?.ok !== false) ?? older[0]
-  const base = older.find(isSound) ?? points.find((point) => isOlder(point) && isSound(point)) ?? points.findLast(isSound) ?? points.at(-1)
+  const base =
+    older.find(isUsable) ?? points.find((point) => isOlder(point) && isUsable(point)) ?? points.findLast(isUsable) ?? points.at(-1)
   return new Set([newest, base].filter((point) => point !== undefined))
 }
 
 /** Makes one group for each kind with its own rules, and one group for all other kinds, so that each rule applies only to its group. */
-function groupsOf(
+function groupByRules(
   points: PointSummary[],
   { kinds = {}, ...general }: RetentionRules,
 ): { of: string; group: PointSummary[]; rules: KeepRules }[] {
@@ -141,37 +145,41 @@ function groupsOf(
   return [{ of: '', group: points.filter(({ kind }) => kinds[kind] === undefined), rules: general }, ...own]
 }
 
-function* keptBy(points: PointSummary[], rules: KeepRules, now: Date): Iterable<[PointSummary, string]> {
+function* applyKeepRules(points: PointSummary[], rules: KeepRules, now: Date): Iterable<[PointSummary, string]> {
   const { keepWithin } = rules
   if (keepWithin !== undefined)
-    for (const point of points) if (ageSeconds(point, now) <= seconds(keepWithin)) yield [point, `within ${keepWithin}`]
-  for (const rule of countsOf(rules))
-    for (const counted of countedOf(points)) for (const point of newestOfEach(counted, rule)) yield [point, rule.name]
+    for (const point of points) if (ageSeconds(point, now) <= parseDurationSeconds(keepWithin)) yield [point, `within ${keepWithin}`]
+  for (const rule of buildCountRules(rules))
+    for (const counted of listCountedGroups(points)) for (const point of selectNewestPerBucket(counted, rule)) yield [point, rule.name]
 }
 
-function countsOf({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yearly = 0, byDefault }: KeepRules): Rule[] {
+function buildCountRules({ keepLast = 0, daily = 0, weekly = 0, monthly = 0, yearly = 0, byDefault }: KeepRules): CountRule[] {
   return [
     { name: `last ${keepLast}${byDefault ? ' by default' : ''}`, count: keepLast, bucketOf: ({ id }) => id },
-    { name: `daily ${daily}`, count: daily, bucketOf: ({ createdAt }) => day(createdAt) },
-    { name: `weekly ${weekly}`, count: weekly, bucketOf: ({ createdAt }) => monday(createdAt) },
-    { name: `monthly ${monthly}`, count: monthly, bucketOf: ({ createdAt }) => day(createdAt).slice(0, 7) },
-    { name: `yearly ${yearly}`, count: yearly, bucketOf: ({ createdAt }) => day(createdAt).slice(0, 4) },
+    { name: `daily ${daily}`, count: daily, bucketOf: ({ createdAt }) => utcDay(createdAt) },
+    { name: `weekly ${weekly}`, count: weekly, bucketOf: ({ createdAt }) => utcWeekStart(createdAt) },
+    { name: `monthly ${monthly}`, count: monthly, bucketOf: ({ createdAt }) => utcDay(createdAt).slice(0, 7) },
+    { name: `yearly ${yearly}`, count: yearly, bucketOf: ({ createdAt }) => utcDay(createdAt).slice(0, 4) },
   ]
 }
 
 /** A recovery point that failed one check may still be the only copy of some data, so it counts like any other. */
-function countedOf(points: PointSummary[]): PointSummary[][] {
+function listCountedGroups(points: PointSummary[]): PointSummary[][] {
   return [points, points.filter(({ good }) => good)]
 }
 
 /** Returns the newest recovery point in each of the newest `count` buckets. */
-function newestOfEach(points: PointSummary[], { count, bucketOf }: Rule): PointSummary[] {
+function selectNewestPerBucket(points: PointSummary[], { count, bucketOf }: CountRule): PointSummary[] {
   const newest = new Map<string, PointSummary>()
   for (const point of points) if (!newest.has(bucketOf(point))) newest.set(bucketOf(point), point)
   return [...newest.values()].slice(0, count)
 }
 
-function keepWhatTheseNeed(points: PointSummary[], kept: Kept, keep: (point: PointSummary | undefined, reason: string) => void): void {
+function keepDependencies(
+  points: PointSummary[],
+  kept: KeepReasons,
+  keep: (point: PointSummary | undefined, reason: string) => void,
+): void {
   const byId = new Map(points.map((point) => [point.id, point]))
   const open = [...kept.keys()]
   for (let point = open.pop(); point; point = open.pop()) {
@@ -185,24 +193,24 @@ function keepWhatTheseNeed(points: PointSummary[], kept: Kept, keep: (point: Poi
 }
 
 function reasonToDelete(point: PointSummary): string {
-  if (point.kind === 'pre_restore') return `safety backup older than ${SAFETY_COPY_DAYS} days`
+  if (point.kind === 'pre_restore') return `safety backup older than ${SAFETY_BACKUP_DAYS} days`
   return point.proof?.ok === false ? 'its verification failed, and no rule keeps it' : 'no rule keeps it'
 }
 
-function isFreshCopy(point: PointSummary, now: Date): boolean {
-  return ageSeconds(point, now) <= SAFETY_COPY_DAYS * 86_400
+function isRecentSafetyBackup(point: PointSummary, now: Date): boolean {
+  return ageSeconds(point, now) <= SAFETY_BACKUP_DAYS * 86_400
 }
 
 function ageSeconds({ createdAt }: Pick<PointSummary, 'createdAt'>, now: Date): number {
   return (now.getTime() - Date.parse(createdAt)) / 1000
 }
 
-function day(createdAt: string): string {
+function utcDay(createdAt: string): string {
   return new Date(createdAt).toISOString().slice(0, 10)
 }
 
-function monday(createdAt: string): string {
+function utcWeekStart(createdAt: string): string {
   const at = new Date(createdAt)
   at.setUTCDate(at.getUTCDate() - ((at.getUTCDay() + 6) % 7))
-  return day(at.toISOString())
+  return utcDay(at.toISOString())
 }

@@ -1,9 +1,9 @@
 /** Recovery sets: the record of sources that were backed up together, their restore order, and checks between them. */
 import { z } from 'zod'
 import { HoldfastError } from './errors.ts'
-import { assertionSchema, type Assertion, type Manifest, signatureSchema } from './records.ts'
+import { checkResultSchema, type VerificationCheck, type Manifest, signatureSchema } from './records.ts'
 
-const when = z.iso.datetime({ offset: true })
+const isoTime = z.iso.datetime({ offset: true })
 
 export const setMemberSchema = z.looseObject({
   source: z.string(),
@@ -27,13 +27,13 @@ export const setRecordSchema = z.looseObject({
   set: z.string(),
   id: z.string(),
   /** The time of the barrier. Each member's recovery point contains the data that its source had at this time. */
-  createdAt: when,
-  completedAt: when,
+  createdAt: isoTime,
+  completedAt: isoTime,
   /** True if every required member has a recovery point. */
   complete: z.boolean(),
   /** In restore order. */
   members: z.array(setMemberSchema),
-  checks: z.array(assertionSchema),
+  checks: z.array(checkResultSchema),
   workflowId: z.string(),
   runId: z.string(),
   signature: signatureSchema.optional(),
@@ -41,9 +41,9 @@ export const setRecordSchema = z.looseObject({
 export type SetRecord = z.infer<typeof setRecordSchema>
 
 /** Placeholder for the fingerprint of a member that cannot be restored in place. Such a member is restored to a new instance. */
-export const BESIDE = 'beside'
+export const NEW_INSTANCE_FINGERPRINT = 'beside'
 
-export interface Ordered {
+export interface DependentMember {
   name: string
   after: readonly string[]
 }
@@ -53,7 +53,7 @@ export interface Ordered {
  *
  * @throws CONFIG_INVALID if there is a cycle, or a dependency that is not a member.
  */
-export function inOrder<T extends Ordered>(members: readonly T[]): T[] {
+export function sortByDependencies<T extends DependentMember>(members: readonly T[]): T[] {
   const open = [...members]
   const done: T[] = []
   while (open.length > 0) {
@@ -70,33 +70,37 @@ export function inOrder<T extends Ordered>(members: readonly T[]): T[] {
   return done
 }
 
-export interface Fact {
+export interface SetCheckOperand {
   source: string
   item: string
   fact: string
 }
 export interface SetCheck {
   name: string
-  left: Fact
+  left: SetCheckOperand
   is: '=' | '<=' | '>='
-  right: Fact
+  right: SetCheckOperand
 }
 
 /** Returns a row count or an inventory value from a manifest, or undefined if it is not recorded. */
-export function factOf({ content, inventory }: Pick<Manifest, 'content' | 'inventory'>, { item, fact }: Fact): string | number | undefined {
+export function readOperand(
+  { content, inventory }: Pick<Manifest, 'content' | 'inventory'>,
+  { item, fact }: SetCheckOperand,
+): string | number | undefined {
   const table = content?.tables[item]
   return table && fact === 'rows' ? table.rows : inventory?.[item]?.[fact]
 }
 
 /** Evaluates a comparison between two members. `points` has their manifests by source name. The check fails if either value is unknown. */
-export function judgeCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): Assertion {
-  const known = (fact: Fact) => {
+export function evaluateSetCheck({ name, left, is, right }: SetCheck, points: ReadonlyMap<string, Manifest>): VerificationCheck {
+  const known = (fact: SetCheckOperand) => {
     const manifest = points.get(fact.source)
-    return manifest && factOf(manifest, fact)
+    return manifest && readOperand(manifest, fact)
   }
   const [a, b] = [known(left), known(right)]
   const ok = a !== undefined && b !== undefined && compare(a, b, is)
-  const say = (fact: Fact, value: string | number | undefined) => `${fact.source} ${fact.item} ${fact.fact} ${value ?? 'not known'}`
+  const say = (fact: SetCheckOperand, value: string | number | undefined) =>
+    `${fact.source} ${fact.item} ${fact.fact} ${value ?? 'not known'}`
   return { name, ok, expected: `${left.source} ${left.item} ${left.fact} ${is} ${say(right, b)}`, actual: say(left, a) }
 }
 

@@ -4,8 +4,8 @@
  * The state is part of the manifests, so it is published atomically with a backup and reaches replicas with it. Each new manifest
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
-import { type Choice, isFutureDated, newestFirst, objectionTo, soundestOf } from './points.ts'
-import { bytes } from './readable.ts'
+import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './points.ts'
+import { formatBytes } from './readable.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000
@@ -95,7 +95,7 @@ export function findSecondShrink(points: readonly PointSummary[], threshold: num
 
 /** Returns the loss and the held recovery point as text without a final period. */
 export function describeShrink({ measure, before, after, id, heldId }: Shrink): string {
-  const amounts = measure === 'bytes' ? `${bytes(before)} to ${bytes(after)}` : `${before} to ${after} ${measure}`
+  const amounts = measure === 'bytes' ? `${formatBytes(before)} to ${formatBytes(after)}` : `${before} to ${after} ${measure}`
   return `The source shrank from ${amounts} in ${id}. ${heldId} is held until you accept the change`
 }
 
@@ -110,8 +110,8 @@ export const shrinkWarning = (source: string, shrink: Shrink): string =>
  * Selects the recovery point for a restore that names none, with a warning if it was taken after an unaccepted shrink.
  * `now` is in epoch milliseconds.
  */
-export function chooseForRestore(points: readonly PointSummary[], now: number): Choice | undefined {
-  const choice = soundestOf(points, now)
+export function chooseForRestore(points: readonly PointSummary[], now: number): PointSelection | undefined {
+  const choice = selectDefaultPoint(points, now)
   const shrink = findUnacceptedShrink(points)
   const chosen = points.find(({ id }) => id === choice?.id)
   if (!choice || !shrink || !chosen || Date.parse(chosen.createdAt) < Date.parse(shrink.at)) return choice
@@ -133,7 +133,7 @@ function detectShrink(point: MeasuredPoint, points: readonly PointSummary[], thr
     .filter(({ before }) => before >= largest * NEARLY_COMPLETE)
     .sort((a, b) => newestFirst(a.reference, b.reference))
   const { reference, measure, before, after } =
-    complete.find((loss) => objectionTo(loss.reference, points) === undefined) ?? complete[0] ?? worst
+    complete.find((loss) => describeVerificationFailure(loss.reference, points) === undefined) ?? complete[0] ?? worst
   return { id: point.id, at: point.createdAt, heldId: reference.id, measure, before, after }
 }
 

@@ -6,6 +6,6 @@ export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLAC
 export type StorageClass = (typeof STORAGE_CLASSES)[number]
 
 /** Storage classes whose objects must be retrieved, which can take hours, before they can be read. */
-const ARCHIVES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE']
+const ARCHIVE_CLASSES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE']
 /** True for GLACIER and DEEP_ARCHIVE, whose objects must be retrieved before they can be read. */
-export const isArchive = (storageClass: string | undefined): boolean => ARCHIVES.includes(storageClass)
+export const isArchiveClass = (storageClass: string | undefined): boolean => ARCHIVE_CLASSES.includes(storageClass)

@@ -1,9 +1,9 @@
 /** Which points go into another storage class now. Pure: the same answer for a dry run and for the run that moves. */
-import { seconds } from './duration.ts'
+import { parseDurationSeconds } from './duration.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst } from './points.ts'
 import type { PointSummary } from './records.ts'
-import { isArchive, type StorageClass } from './storage-classes.ts'
+import { isArchiveClass, type StorageClass } from './storage-classes.ts'
 
 /** A rule that moves old recovery points to another storage class. */
 export interface Transition {
@@ -39,32 +39,36 @@ export function planTransitions(
   const archived = new Set(sorted.filter(isArchived).map(({ id }) => id))
   for (const point of sorted) {
     const { id } = point
-    const to = targetOf(point, transitions, now)
-    if (to === undefined || !isDue(point, to)) continue
-    const why = isArchive(to) ? (healthy ? wantedSoon(point, sorted, archived) : 'a verification of the source failed') : undefined
+    const to = selectTargetClass(point, transitions, now)
+    if (to === undefined || !needsTransition(point, to)) continue
+    const why = isArchiveClass(to)
+      ? healthy
+        ? findReasonToStayReadable(point, sorted, archived)
+        : 'a verification of the source failed'
+      : undefined
     if (why !== undefined) plan.stay.push({ id, why })
     else plan.move.push({ id, storageClass: to })
-    if (why === undefined && isArchive(to)) archived.add(id)
+    if (why === undefined && isArchiveClass(to)) archived.add(id)
   }
   return plan
 }
 
 /** Returns the storage class of the matching rule with the greatest age. */
-function targetOf({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
+function selectTargetClass({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
   const age = (now.getTime() - Date.parse(createdAt)) / 1000
   return [...transitions]
-    .filter(({ kinds, after }) => (!kinds || kinds.includes(kind)) && age >= seconds(after))
-    .sort((a, b) => seconds(a.after) - seconds(b.after))
+    .filter(({ kinds, after }) => (!kinds || kinds.includes(kind)) && age >= parseDurationSeconds(after))
+    .sort((a, b) => parseDurationSeconds(a.after) - parseDurationSeconds(b.after))
     .at(-1)?.storageClass
 }
 
 /** True if some artifacts still need to be moved, for example after an interrupted run. Archived artifacts are never moved. */
-const isDue = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
-  storageClasses.some((one) => one !== to && !isArchive(one))
+const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
+  storageClasses.some((one) => one !== to && !isArchiveClass(one))
 
-const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchive)
+const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchiveClass)
 
-function wantedSoon(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
+function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
   if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
   if (sorted.find(({ good }) => good) === point) return 'it is the last one that is known to be good'
   const needing = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
@@ -72,7 +76,7 @@ function wantedSoon(point: PointSummary, sorted: readonly PointSummary[], archiv
 }
 
 /** Returns the archive storage class that the recovery point or a direct dependency is in, or undefined if no retrieval is needed. */
-export function archiveOf({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
+export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
   const needed = points.filter(({ id }) => parents.includes(id)).flatMap((one) => one.storageClasses ?? [])
-  return [...storageClasses, ...needed].find(isArchive)
+  return [...storageClasses, ...needed].find(isArchiveClass)
 }

@@ -1,6 +1,14 @@
 /** Decides which WAL can be pruned from a pgBackRest archive without affecting the recovery window or any backup. */
-import { basesIn, onWay, type PitrBase } from './planning.ts'
-import { type Archive, branchesOf, parseLsn, parseSegmentName, type Run, runsOf, wayOf } from './wal.ts'
+import { listBasesInRange, isInTimelineHistory, type PitrBase } from './planning.ts'
+import {
+  type WalArchiveListing,
+  listBranchTimelines,
+  parseLsn,
+  parseSegmentName,
+  type SegmentRange,
+  listContiguousRanges,
+  listTimelineSpans,
+} from './wal.ts'
 
 /** A backup in the pgBackRest repository, whether or not a recovery point references it. */
 export interface ArchivedBackup extends PitrBase {
@@ -31,22 +39,22 @@ export type WalExpiry =
  * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
  * @returns The plan, or in `left` the reason why nothing can be pruned.
  */
-export function planWalExpiry(archive: Archive, backups: readonly ArchivedBackup[], begins: number): WalExpiry {
+export function planWalExpiry(archive: WalArchiveListing, backups: readonly ArchivedBackup[], windowStart: number): WalExpiry {
   if (new Set(backups.map(({ systemId }) => systemId)).size > 1) return { left: 'the backups belong to more than one database system' }
-  const live = branchesOf(archive).filter((timeline) => reaches(timeline, archive, begins))
+  const live = listBranchTimelines(archive).filter((timeline) => isTimelineInWindow(timeline, archive, windowStart))
   if (live.length === 0) return { left: 'nothing was archived within the window' }
-  const needed: Need[] = []
+  const needed: RequiredWal[] = []
   for (const timeline of live) {
-    const base = baseBefore(begins, timeline, archive, backups)
+    const base = findBaseBeforeWindow(windowStart, timeline, archive, backups)
     if (!base) return { left: `no recovery point on timeline ${timeline} is older than the window` }
-    const from = numberOf(base.walStart, archive)
-    const run = runsOf(timeline, archive).at(-1)
+    const from = toSegmentNumber(base.walStart, archive)
+    const run = listContiguousRanges(timeline, archive).at(-1)
     if (!run || run.first.number > from) return { left: `WAL is missing on timeline ${timeline} after ${base.walStart}`, unhealthy: true }
     needed.push({ timeline, from, base })
   }
   const root = Math.min(...needed.map(({ base }) => backups.findIndex(({ label }) => label === (base.needs[0] ?? base.label))))
   if (root < 0) return { left: 'pgBackRest does not list the full backup that a recovery point needs', unhealthy: true }
-  const segments = expiredBy(backups, root, archive)
+  const segments = listExpiredSegments(backups, root, archive)
   const lost = segments.find((wal) => needed.some((need) => isNeeded(wal, need, archive)))
   if (lost !== undefined)
     return { left: `${lost} is needed to recover to a moment of the window, but is older than a backup on another timeline` }
@@ -63,58 +71,63 @@ export function planWalExpiry(archive: Archive, backups: readonly ArchivedBackup
  *
  * @param windowStart - The earliest time that must remain recoverable, in epoch milliseconds.
  */
-export function basesOfWindow(archive: Archive, backups: readonly ArchivedBackup[], begins: number): string[] {
+export function listWindowBaseLabels(archive: WalArchiveListing, backups: readonly ArchivedBackup[], windowStart: number): string[] {
   const points = backups.filter(({ base }) => base)
-  const needed = branchesOf(archive).flatMap((timeline) =>
-    runsOf(timeline, archive)
-      .filter((run) => reachesInto(run, begins))
+  const needed = listBranchTimelines(archive).flatMap((timeline) =>
+    listContiguousRanges(timeline, archive)
+      .filter((run) => isRangeInWindow(run, windowStart))
       .flatMap((run) => {
-        const bases = basesIn(run, timeline, archive, points)
-        return bases.findLast((base) => endedBefore(base, begins)) ?? bases[0] ?? []
+        const bases = listBasesInRange(run, timeline, archive, points)
+        return bases.findLast((base) => endedBefore(base, windowStart)) ?? bases[0] ?? []
       }),
   )
   return [...new Set(needed.flatMap(({ label, needs }) => [...needs, label]))]
 }
 
-interface Need {
+interface RequiredWal {
   timeline: number
   from: number
   base: ArchivedBackup
 }
 
-const numberOf = (wal: string, { segmentBytes }: Archive) => parseSegmentName(wal, segmentBytes)?.number ?? 0
+const toSegmentNumber = (wal: string, { segmentBytes }: WalArchiveListing) => parseSegmentName(wal, segmentBytes)?.number ?? 0
 
 /** True if the WAL of the timeline extends into the recovery window. */
-function reaches(timeline: number, archive: Archive, begins: number): boolean {
-  const last = runsOf(timeline, archive).at(-1)
-  return last !== undefined && reachesInto(last, begins)
+function isTimelineInWindow(timeline: number, archive: WalArchiveListing, windowStart: number): boolean {
+  const last = listContiguousRanges(timeline, archive).at(-1)
+  return last !== undefined && isRangeInWindow(last, windowStart)
 }
 
 // Archive and backup times are truncated to whole seconds.
-const reachesInto = ({ lastStoredAt }: Run, begins: number) => Date.parse(lastStoredAt) + 1000 > begins
-const endedBefore = ({ stoppedAt }: PitrBase, begins: number) => Date.parse(stoppedAt) + 1000 <= begins
+const isRangeInWindow = ({ lastStoredAt }: SegmentRange, windowStart: number) => Date.parse(lastStoredAt) + 1000 > windowStart
+const endedBefore = ({ stoppedAt }: PitrBase, windowStart: number) => Date.parse(stoppedAt) + 1000 <= windowStart
 
 /** Returns the newest base backup in the timeline's history that certainly ended before the window. */
-function baseBefore(begins: number, timeline: number, archive: Archive, backups: readonly ArchivedBackup[]): ArchivedBackup | undefined {
+function findBaseBeforeWindow(
+  windowStart: number,
+  timeline: number,
+  archive: WalArchiveListing,
+  backups: readonly ArchivedBackup[],
+): ArchivedBackup | undefined {
   return backups
-    .filter((backup) => backup.base && onWay(backup, timeline, archive) && endedBefore(backup, begins))
+    .filter((backup) => backup.base && isInTimelineHistory(backup, timeline, archive) && endedBefore(backup, windowStart))
     .sort((a, b) => (parseLsn(a.lsnStop) < parseLsn(b.lsnStop) ? -1 : 1))
     .at(-1)
 }
 
 /** Lists the segments that pgBackRest would expire. It compares segment names as strings, so the timeline takes precedence. */
-function expiredBy(backups: readonly ArchivedBackup[], root: number, archive: Archive): string[] {
+function listExpiredSegments(backups: readonly ArchivedBackup[], root: number, archive: WalArchiveListing): string[] {
   const from = backups[root]?.walStart ?? ''
   const alone = backups.slice(0, root)
-  const stays = (wal: string) => wal >= from || alone.some(({ walStart, walStop }) => walStart <= wal && wal <= walStop)
+  const isKept = (wal: string) => wal >= from || alone.some(({ walStart, walStop }) => walStart <= wal && wal <= walStop)
   return archive.segments
     .map(({ wal }) => wal)
-    .filter((wal) => !stays(wal))
+    .filter((wal) => !isKept(wal))
     .sort()
 }
 
-function isNeeded(wal: string, { timeline, from }: Need, archive: Archive): boolean {
+function isNeeded(wal: string, { timeline, from }: RequiredWal, archive: WalArchiveListing): boolean {
   const segment = parseSegmentName(wal, archive.segmentBytes)
   if (!segment || segment.number < from) return false
-  return wayOf(timeline, archive).some((stretch) => stretch.timeline === segment.timeline && segment.number <= stretch.to)
+  return listTimelineSpans(timeline, archive).some((stretch) => stretch.timeline === segment.timeline && segment.number <= stretch.to)
 }

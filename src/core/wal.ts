@@ -22,7 +22,7 @@ export function formatLsn(lsn: bigint): string {
 }
 
 /** Identifies a WAL segment. Consecutive segments have consecutive numbers, even where the low part of the file name wraps around. */
-export interface Segment {
+export interface WalSegmentId {
   timeline: number
   number: number
 }
@@ -30,13 +30,13 @@ export interface Segment {
 const hex8 = (value: number) => value.toString(16).toUpperCase().padStart(8, '0')
 
 /** Returns the 24-digit file name of a segment. */
-export function segmentName({ timeline, number }: Segment, segmentBytes = DEFAULT_SEGMENT_BYTES): string {
+export function segmentName({ timeline, number }: WalSegmentId, segmentBytes = DEFAULT_SEGMENT_BYTES): string {
   const perId = XLOG_ID_BYTES / segmentBytes
   return hex8(timeline) + hex8(Math.floor(number / perId)) + hex8(number % perId)
 }
 
 /** Parses a segment file name. Returns undefined for other files, such as `.history`, `.backup` and `.partial` files. */
-export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): Segment | undefined {
+export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BYTES): WalSegmentId | undefined {
   if (!/^[0-9A-F]{24}$/.test(name)) return undefined
   const [timeline, id, rest] = [0, 8, 16].map((at) => Number.parseInt(name.slice(at, at + 8), 16)) as [number, number, number]
   const perId = XLOG_ID_BYTES / segmentBytes
@@ -44,30 +44,30 @@ export function parseSegmentName(name: string, segmentBytes = DEFAULT_SEGMENT_BY
 }
 
 /** Returns the timeline in a segment name, regardless of the segment size. */
-export const timelineOf = (wal: string): number => Number.parseInt(wal.slice(0, 8), 16)
+export const parseSegmentTimeline = (wal: string): number => Number.parseInt(wal.slice(0, 8), 16)
 
-const SIZES = Array.from({ length: 11 }, (_, power) => 2 ** (20 + power))
+const SEGMENT_SIZES = Array.from({ length: 11 }, (_, power) => 2 ** (20 + power))
 
 /**
  * Infers the segment size from LSNs and the names of the segments that contain them. initdb allows any power of two from 1 MiB to 1 GiB.
  *
  * @returns The size in bytes, or undefined unless exactly one size fits.
  */
-export function segmentBytesFrom(known: readonly { wal: string; lsn: string }[]): number | undefined {
+export function inferSegmentBytes(known: readonly { wal: string; lsn: string }[]): number | undefined {
   const names = ({ wal, lsn }: { wal: string; lsn: string }, size: number) =>
-    segmentName({ timeline: timelineOf(wal), number: segmentOf(parseLsn(lsn), size) }, size)
-  const [only, ...others] = SIZES.filter((size) => known.every((one) => names(one, size) === one.wal))
+    segmentName({ timeline: parseSegmentTimeline(wal), number: segmentNumberAt(parseLsn(lsn), size) }, size)
+  const [only, ...others] = SEGMENT_SIZES.filter((size) => known.every((one) => names(one, size) === one.wal))
   return others.length === 0 ? only : undefined
 }
 
 /** Returns the number of the segment that contains the byte at this LSN. */
-export function segmentOf(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
+export function segmentNumberAt(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
   return Number(lsn / BigInt(segmentBytes))
 }
 
 /** Returns the number of the segment that contains the last byte before this LSN. Use it for the end LSN of a record. */
-export function segmentBefore(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
-  return lsn === 0n ? 0 : segmentOf(lsn - 1n, segmentBytes)
+export function segmentNumberBefore(lsn: bigint, segmentBytes = DEFAULT_SEGMENT_BYTES): number {
+  return lsn === 0n ? 0 : segmentNumberAt(lsn - 1n, segmentBytes)
 }
 
 /** Returns the first LSN after the segment. */
@@ -76,13 +76,13 @@ export function segmentEnd(number: number, segmentBytes = DEFAULT_SEGMENT_BYTES)
 }
 
 /** An ancestor timeline, and the LSN at which its child forked from it. */
-export interface Fork {
+export interface TimelineFork {
   timeline: number
   lsn: string
 }
 
 /** Parses a timeline history file. The oldest ancestor comes first. */
-export function parseHistory(text: string): Fork[] {
+export function parseHistory(text: string): TimelineFork[] {
   return text.split('\n').flatMap((line) => {
     const found = /^\s*(\d+)\s+([0-9A-Fa-f]+\/[0-9A-Fa-f]+)/.exec(line)
     return found ? [{ timeline: Number(found[1]), lsn: formatLsn(parseLsn(found[2] as string)) }] : []
@@ -90,16 +90,16 @@ export function parseHistory(text: string): Fork[] {
 }
 
 /** A JSON-serializable listing of a WAL archive. */
-export interface Archive {
+export interface WalArchiveListing {
   segmentBytes: number
   /** Complete segments only, in any order. */
   segments: { wal: string; storedAt: string; bytes?: number }[]
   /** The ancestors of each timeline. Timeline 1 has none. */
-  histories: Record<number, Fork[]>
+  histories: Record<number, TimelineFork[]>
 }
 
 /** The segment numbers that one timeline contributes to a history, inclusive. `to` is Infinity for the last timeline. */
-export interface Stretch {
+export interface TimelineSpan {
   timeline: number
   from: number
   to: number
@@ -109,36 +109,36 @@ export interface Stretch {
  * Returns the timelines that replay follows to reach this one, oldest first. The segment that contains a fork belongs to the child
  * timeline, which has a copy of the parent's bytes before the fork.
  */
-export function wayOf(timeline: number, archive: Pick<Archive, 'histories' | 'segmentBytes'>): Stretch[] {
+export function listTimelineSpans(timeline: number, archive: Pick<WalArchiveListing, 'histories' | 'segmentBytes'>): TimelineSpan[] {
   let from = 0
-  const way: Stretch[] = []
+  const spans: TimelineSpan[] = []
   for (const fork of archive.histories[timeline] ?? []) {
-    const forkSegment = segmentOf(parseLsn(fork.lsn), archive.segmentBytes)
-    if (forkSegment > from) way.push({ timeline: fork.timeline, from, to: forkSegment - 1 })
+    const forkSegment = segmentNumberAt(parseLsn(fork.lsn), archive.segmentBytes)
+    if (forkSegment > from) spans.push({ timeline: fork.timeline, from, to: forkSegment - 1 })
     from = Math.max(from, forkSegment)
   }
-  return [...way, { timeline, from, to: Number.POSITIVE_INFINITY }]
+  return [...spans, { timeline, from, to: Number.POSITIVE_INFINITY }]
 }
 
 /** A range of segments without a gap, in the history of one timeline. */
-export interface Run {
-  first: Segment
-  last: Segment
+export interface SegmentRange {
+  first: WalSegmentId
+  last: WalSegmentId
   lastStoredAt: string
 }
 
 /** Returns the contiguous ranges of archived segments in the timeline's history, oldest first. */
-export function runsOf(timeline: number, archive: Archive): Run[] {
-  const way = wayOf(timeline, archive)
-  const held = new Map<number, { segment: Segment; storedAt: string }>()
+export function listContiguousRanges(timeline: number, archive: WalArchiveListing): SegmentRange[] {
+  const spans = listTimelineSpans(timeline, archive)
+  const held = new Map<number, { segment: WalSegmentId; storedAt: string }>()
   for (const { wal, storedAt } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
-    if (!segment || !way.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)) continue
+    if (!segment || !spans.some((s) => s.timeline === segment.timeline && s.from <= segment.number && segment.number <= s.to)) continue
     held.set(segment.number, { segment, storedAt })
   }
-  const runs: Run[] = []
+  const runs: SegmentRange[] = []
   for (const number of [...held.keys()].sort((a, b) => a - b)) {
-    const { segment, storedAt } = held.get(number) as { segment: Segment; storedAt: string }
+    const { segment, storedAt } = held.get(number) as { segment: WalSegmentId; storedAt: string }
     const open = runs.at(-1)
     if (open && open.last.number === number - 1) Object.assign(open, { last: segment, lastStoredAt: storedAt })
     else runs.push({ first: segment, last: segment, lastStoredAt: storedAt })
@@ -147,8 +147,8 @@ export function runsOf(timeline: number, archive: Archive): Run[] {
 }
 
 /** Returns the name of the timeline's highest archived segment, or undefined if it has none. */
-export function newestSegment({ segments }: Pick<Archive, 'segments'>, timeline: number): string | undefined {
-  const names = segments.map(({ wal }) => wal).filter((wal) => timelineOf(wal) === timeline)
+export function newestSegment({ segments }: Pick<WalArchiveListing, 'segments'>, timeline: number): string | undefined {
+  const names = segments.map(({ wal }) => wal).filter((wal) => parseSegmentTimeline(wal) === timeline)
   return names.sort().at(-1)
 }
 
@@ -156,7 +156,7 @@ export function newestSegment({ segments }: Pick<Archive, 'segments'>, timeline:
  * Returns the timelines that have WAL of their own, in ascending order. A timeline is omitted if a descendant's history includes its last
  * segment.
  */
-export function branchesOf(archive: Archive): number[] {
+export function listBranchTimelines(archive: WalArchiveListing): number[] {
   const lastOf = new Map<number, number>()
   for (const { wal } of archive.segments) {
     const segment = parseSegmentName(wal, archive.segmentBytes)
@@ -164,12 +164,13 @@ export function branchesOf(archive: Archive): number[] {
   }
   const timelines = [...lastOf.keys()].sort((a, b) => a - b)
   const covers = (child: number, parent: number) =>
-    child !== parent && wayOf(child, archive).some((stretch) => stretch.timeline === parent && (lastOf.get(parent) ?? -1) <= stretch.to)
+    child !== parent &&
+    listTimelineSpans(child, archive).some((stretch) => stretch.timeline === parent && (lastOf.get(parent) ?? -1) <= stretch.to)
   return timelines.filter((parent) => !timelines.some((child) => covers(child, parent)))
 }
 
 /** Returns the LSN at which the histories of two timelines diverge, or undefined if they have no common ancestor. */
-export function divergence(a: number, b: number, histories: Archive['histories']): bigint | undefined {
+export function findDivergenceLsn(a: number, b: number, histories: WalArchiveListing['histories']): bigint | undefined {
   const wayTo = (timeline: number) => [...(histories[timeline] ?? []), { timeline, lsn: undefined }]
   const [left, right] = [wayTo(a), wayTo(b)]
   let index = 0
@@ -181,6 +182,6 @@ export function divergence(a: number, b: number, histories: Archive['histories']
 }
 
 /** Returns the timeline that contains the LSN in the history of `timeline`. */
-export function timelineAt(lsn: string, timeline: number, histories: Archive['histories']): number {
+export function timelineAt(lsn: string, timeline: number, histories: WalArchiveListing['histories']): number {
   return (histories[timeline] ?? []).find((fork) => parseLsn(lsn) <= parseLsn(fork.lsn))?.timeline ?? timeline
 }

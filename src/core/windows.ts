@@ -1,18 +1,18 @@
 /** Weekly time windows and closed dates, for backup windows and bandwidth limits. */
 import { HoldfastError } from './errors.ts'
-import { DAYS, daysFrom, findDay } from './calendar.ts'
+import { DAYS, expandDayRange, findDay } from './calendar.ts'
 
 /** A weekly time window. `from` and `to` are minutes after midnight. If `to` is less than `from`, the window ends on the next day. */
-export interface Span {
+export interface WeeklyWindow {
   /** The days on which the window starts; 0 is Sunday. */
   days: ReadonlySet<number>
   from: number
   to: number
 }
 
-export interface Windows {
+export interface WindowSchedule {
   /** If the list is empty, every time of day is open. */
-  open: readonly Span[]
+  open: readonly WeeklyWindow[]
   /** Inclusive date ranges, with dates like `2026-12-24`. */
   closed: readonly { first: string; last: string }[]
   timezone: string
@@ -25,7 +25,7 @@ export interface WindowState {
 }
 
 const DAY_MINUTES = 24 * 60
-const LOOK_AHEAD_MINUTES = 8 * DAY_MINUTES
+const SEARCH_LIMIT_MINUTES = 8 * DAY_MINUTES
 const EXAMPLES = '"daily 22:00-06:00", "Mon-Fri 20:00-24:00" or "Sat,Sun 00:00-24:00"'
 
 /**
@@ -33,32 +33,32 @@ const EXAMPLES = '"daily 22:00-06:00", "Mon-Fri 20:00-24:00" or "Sat,Sun 00:00-2
  *
  * @throws CONFIG_INVALID with examples if the text is not a valid window.
  */
-export function parseSpan(text: string): Span {
+export function parseWeeklyWindow(text: string): WeeklyWindow {
   const found = /^(\S+)\s+(\d\d):(\d\d)-(\d\d):(\d\d)$/.exec(text.trim())
-  if (!found) throw wrong(text, 'it needs days and two times')
+  if (!found) throw invalidWindowError(text, 'it needs days and two times')
   const [, days = '', ...times] = found
   const [fromHour = 0, fromMinute = 0, toHour = 0, toMinute = 0] = times.map(Number)
   const [from, to] = [fromHour * 60 + fromMinute, toHour * 60 + toMinute]
   if (fromMinute > 59 || toMinute > 59 || from >= DAY_MINUTES || to > DAY_MINUTES)
-    throw wrong(text, 'a time must be between 00:00 and 24:00')
-  if (from === to) throw wrong(text, 'it begins and ends at the same time')
-  return { days: daysOf(days, text), from, to }
+    throw invalidWindowError(text, 'a time must be between 00:00 and 24:00')
+  if (from === to) throw invalidWindowError(text, 'it begins and ends at the same time')
+  return { days: parseDays(days, text), from, to }
 }
 
-function daysOf(words: string, text: string): ReadonlySet<number> {
+function parseDays(words: string, text: string): ReadonlySet<number> {
   if (words.toLowerCase() === 'daily') return new Set(DAYS.keys())
   const chosen = new Set<number>()
   for (const word of words.split(',')) {
-    const [first = -1, last = first, ...more] = word.split('-').map((name) => dayOf(name, text))
-    if (more.length > 0) throw wrong(text, `"${word}" is not a range of days`)
-    for (const day of daysFrom(first, last)) chosen.add(day)
+    const [first = -1, last = first, ...more] = word.split('-').map((name) => parseDay(name, text))
+    if (more.length > 0) throw invalidWindowError(text, `"${word}" is not a range of days`)
+    for (const day of expandDayRange(first, last)) chosen.add(day)
   }
   return chosen
 }
 
-function dayOf(name: string, text: string): number {
+function parseDay(name: string, text: string): number {
   const at = findDay(name)
-  if (at === undefined) throw wrong(text, `"${name}" is not a day`)
+  if (at === undefined) throw invalidWindowError(text, `"${name}" is not a day`)
   return at
 }
 
@@ -67,7 +67,7 @@ function dayOf(name: string, text: string): number {
  *
  * @throws CONFIG_INVALID if the text is not a valid date or range.
  */
-export function parseDates(text: string): { first: string; last: string } {
+export function parseDateRange(text: string): { first: string; last: string } {
   const found = /^(\d{4}-\d\d-\d\d)(?: to (\d{4}-\d\d-\d\d))?$/.exec(text.trim())
   const [first = '', last = first] = found?.slice(1) ?? []
   if (found && isDate(first) && isDate(last) && first <= last) return { first, last }
@@ -79,37 +79,37 @@ export function parseDates(text: string): { first: string; last: string } {
 const isDate = (text: string) => new Date(`${text}T00:00:00Z`).toJSON()?.startsWith(text) === true
 
 /** Returns whether the windows are open at a time, and when that changes. */
-export function stateAt(windows: Windows, at: Date): WindowState {
-  const clock = clockOf(windows.timezone)
+export function getWindowState(windows: WindowSchedule, at: Date): WindowState {
+  const clock = createLocalClock(windows.timezone)
   const open = isOpen(windows, clock(at))
   // Step minute by minute, because daylight saving changes make local time discontinuous.
   const minute = new Date(Math.floor(at.getTime() / 60_000) * 60_000)
-  for (let step = 1; step <= LOOK_AHEAD_MINUTES; step += 1) {
+  for (let step = 1; step <= SEARCH_LIMIT_MINUTES; step += 1) {
     const later = new Date(minute.getTime() + step * 60_000)
     if (isOpen(windows, clock(later)) !== open) return { open, until: later }
   }
   return { open }
 }
 
-interface Clock {
+interface LocalTime {
   date: string
   day: number
   minute: number
 }
 
-export function isOpen({ open, closed }: Pick<Windows, 'open' | 'closed'>, { date, day, minute }: Clock): boolean {
+export function isOpen({ open, closed }: Pick<WindowSchedule, 'open' | 'closed'>, { date, day, minute }: LocalTime): boolean {
   if (closed.some(({ first, last }) => first <= date && date <= last)) return false
-  return open.length === 0 || open.some((span) => covers(span, day, minute))
+  return open.length === 0 || open.some((span) => isInWeeklyWindow(span, day, minute))
 }
 
 /** True if the window includes this local day (0 is Sunday) and minute after midnight. */
-export function covers({ days, from, to }: Span, day: number, minute: number): boolean {
+export function isInWeeklyWindow({ days, from, to }: WeeklyWindow, day: number, minute: number): boolean {
   if (from < to) return days.has(day) && from <= minute && minute < to
   return (days.has(day) && minute >= from) || (days.has((day + 6) % 7) && minute < to)
 }
 
 /** Returns a function that converts a time to the local date, day of the week and minute of the day in a time zone. */
-export function clockOf(timezone: string): (at: Date) => Clock {
+export function createLocalClock(timezone: string): (at: Date) => LocalTime {
   const format = new Intl.DateTimeFormat('en-CA', {
     timeZone: timezone,
     hourCycle: 'h23',
@@ -127,6 +127,6 @@ export function clockOf(timezone: string): (at: Date) => Clock {
   }
 }
 
-function wrong(text: string, why: string): HoldfastError {
+function invalidWindowError(text: string, why: string): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', `"${text}" is not a window: ${why}; write for example ${EXAMPLES}`, { object: text })
 }

@@ -5,13 +5,13 @@
  */
 import type { Readable } from 'node:stream'
 import type { ArchiveExpiry, SnapshotExpiry } from '../contract/results.ts'
-import type { Artifact, Assertion, Content, Inventory, Manifest, Omission, Reference } from '../core/records.ts'
+import type { Artifact, VerificationCheck, DatabaseContent, Inventory, Manifest, Omission, EngineBackupReference } from '../core/records.ts'
 import type { PointKind } from '../core/ids.ts'
-import type { Gap } from '../core/log.ts'
-import type { Windows } from '../core/planning.ts'
+import type { EntryGap } from '../core/log.ts'
+import type { RecoveryWindows } from '../core/planning.ts'
 import type { Command } from '../process/command.ts'
-import type { Held } from '../wal/contents.ts'
-import type { FetchingArchive } from '../wal/fetch.ts'
+import type { ArchivedWalFile } from '../wal/contents.ts'
+import type { FetchableWalArchive } from '../wal/fetch.ts'
 
 /** A progress report for the operator. */
 export interface Progress {
@@ -32,7 +32,7 @@ export interface DriverContext {
 }
 
 /** The result of one health check. `next` tells the operator how to fix a failure. */
-export interface Finding {
+export interface HealthCheckResult {
   name: string
   ok: boolean
   detail: string
@@ -40,14 +40,14 @@ export interface Finding {
 }
 
 /** The state of a source before a backup. A failed check with `required: true` refuses the backup. */
-export interface Preflight {
+export interface PreflightResult {
   versions: Record<string, string>
   /** The current size of the source, for progress and size checks. */
   estimateBytes: number
-  findings: PreflightFinding[]
+  findings: SourcePreflightCheck[]
 }
 
-export interface PreflightFinding extends Finding {
+export interface SourcePreflightCheck extends HealthCheckResult {
   required: boolean
   /**
    * How a backup reports the check if it fails and is not required. By default it is a warning, which degrades the run.
@@ -57,7 +57,7 @@ export interface PreflightFinding extends Finding {
 }
 
 /** The parameters of one backup attempt. */
-export interface CaptureRequest {
+export interface BackupRequest {
   id: string
   kind: PointKind
   /** Starts at 1. Each attempt writes to different keys, so that a stale attempt cannot overwrite the objects of a later one. */
@@ -75,7 +75,7 @@ export interface CaptureRequest {
   /** Reads the artifacts of `base`; fails with KEY_MISSING on a worker without an identity. */
   baseSource?: ArtifactSource
   /** The result of `snapshot`, if the driver implements it. */
-  snapshot?: Snapshot
+  snapshot?: SnapshotHandle
   /** The last checkpoint that an earlier attempt of this run passed to `keep`, with a reader for it. */
   kept?: { checkpoint: Artifact; source: ArtifactSource }
   /** Saves a checkpoint for the next attempt: a small artifact that lists the objects stored so far, which that attempt may reuse. */
@@ -83,7 +83,7 @@ export interface CaptureRequest {
 }
 
 /** Locates a snapshot that is ready for upload, in a driver-specific format. It is JSON-serializable and has no secrets. */
-export type Snapshot = Readonly<Record<string, string | number | boolean>>
+export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
 
 /** Stores the parts of a backup. The pipeline compresses, encrypts, digests and uploads each part. */
 export interface ArtifactSink {
@@ -97,11 +97,11 @@ export interface ArtifactSink {
 }
 
 /** The result of a backup, from which the manifest is built. */
-export interface Captured {
+export interface BackupOutput {
   artifacts: Artifact[]
-  reference?: Reference
+  reference?: EngineBackupReference
   consistency: Manifest['consistency']
-  content?: Content
+  content?: DatabaseContent
   inventory?: Inventory
   /**
    * Number of items in the whole source by plural unit, such as `{ keys: 1200 }`, for the shrink guard. Omit a unit that could not
@@ -128,7 +128,7 @@ export interface ArtifactSource {
 }
 
 /** A restored, isolated instance, or the destination of a restore. It is JSON-serializable, because activities exchange it. */
-export interface Target {
+export interface RestoredInstance {
   kind: 'scratch' | 'beside' | 'live'
   /** The directory that contains all its files. */
   dir: string
@@ -141,7 +141,7 @@ export interface Target {
 }
 
 /** Options that narrow or redirect a restore. A driver refuses unsupported options with INPUT_INVALID. */
-export interface RestoreChoice {
+export interface DriverRestoreOptions {
   /** Restore only these files, graphs, collections or schemas, by the names that `holdfast show` lists. */
   parts?: readonly string[]
   /** PostgreSQL, to a new instance only: the driver may omit the rows of all other tables. */
@@ -157,23 +157,23 @@ export interface RestoreChoice {
 }
 
 /** The artifacts, scratch directory and options for the commit step of a restore in place. */
-export interface Filling {
+export interface InPlaceCommitContext {
   context: DriverContext
   source: ArtifactSource
   dir: string
-  choice: RestoreChoice
+  choice: DriverRestoreOptions
   /** Throws CANCELLED if this attempt is stale. Call it right before a step that must not run twice. */
   stillWanted?(): Promise<void>
 }
 
 /** Read access to a recovery point, for inspecting it without a restore. */
-export interface Looking {
+export interface PointReadContext {
   context: DriverContext
   source: ArtifactSource
 }
 
 /** The changes that a restore in place would make to the live target. */
-export interface Difference {
+export interface RestoreDiff {
   /** The display name of the live target. */
   target: string
   /** Number of items that only the recovery point has. `removed` counts the items that only the live target has. */
@@ -186,13 +186,13 @@ export interface Difference {
 }
 
 /** A user-defined check of restored data (`verify.checks`). All fields except `name` are driver-specific. */
-export interface UserAssertion {
+export interface UserDefinedCheck {
   name: string
   [question: string]: unknown
 }
 
 /** The position at which a point-in-time recovery stops. */
-export interface RestoreTarget {
+export interface ReplayStopTarget {
   time?: string
   lsn?: string
   xid?: string
@@ -204,8 +204,8 @@ export interface RestoreTarget {
 }
 
 /** The result of a restore to a new instance. */
-export interface Restored {
-  target: Target
+export interface RestoreOutput {
+  target: RestoredInstance
   /** Where replay stopped, for engines that replay. */
   stoppedAt?: { lsn?: string; time?: string; xid?: string; sequence?: string; timeline?: number; paused: boolean }
   bytes: number
@@ -218,38 +218,38 @@ export interface Restored {
 /**
  * A restore in place: stage the data, then commit it or roll back. If the engine allows it, the commit is atomic and keeps the old data.
  */
-export interface LiveRestore {
+export interface InPlaceRestore {
   /** Returns the unique identifier of the live target, which the operator must confirm. `choice` may select another target. */
-  fingerprint(choice?: RestoreChoice): Promise<string>
+  fingerprint(choice?: DriverRestoreOptions): Promise<string>
   /**
    * Checks the preconditions without changing anything. If a reader is given, a refusal may list the changes that the restore would make.
    *
    * @throws CONFIRM_MISMATCH if `confirm` is not the fingerprint.
    * @throws SPACE_SHORT if there is not enough free space.
    */
-  check(manifest: Manifest, confirm: string, choice?: RestoreChoice, looking?: Looking): Promise<void>
+  check(manifest: Manifest, confirm: string, choice?: DriverRestoreOptions, reader?: PointReadContext): Promise<void>
   /** Stages and checks the restored data, after removing the leftovers of an earlier attempt. `oid` uniquely identifies the staged data. */
   restoreAside(
     context: DriverContext,
     manifest: Manifest,
     source: ArtifactSource,
-    place?: { dir: string; choice: RestoreChoice },
+    place?: { dir: string; choice: DriverRestoreOptions },
   ): Promise<{ database: string; oid?: string; bytes: number; warnings?: string[] }>
   /**
    * Commits: replaces the live data with the staged data. It is idempotent. If `oid` is given, only that staged data is accepted, because a
    * stale attempt may have recreated it incompletely.
    */
-  swap(manifest: Manifest, confirm: string, oid?: string, filling?: Filling): Promise<Swapped>
+  swap(manifest: Manifest, confirm: string, oid?: string, commit?: InPlaceCommitContext): Promise<InPlaceCommitResult>
   /** Steps that run after the commit, once dependent applications are back. A failure degrades the restore. */
   readonly afterwards?: readonly { name: string; run(context: DriverContext): Promise<void> }[]
   /** True if a restore with these options includes the projections, so they need no rebuild. */
-  restoresProjections?(choice: RestoreChoice): boolean
+  restoresProjections?(choice: DriverRestoreOptions): boolean
   /** Rolls back: removes the staged data. Does nothing if there is none, or after a commit. */
-  removeAside(manifest: Manifest, place?: { dir: string; choice: RestoreChoice }): Promise<void>
+  removeAside(manifest: Manifest, place?: { dir: string; choice: DriverRestoreOptions }): Promise<void>
 }
 
 /** The result of committing a restore in place. */
-export interface Swapped {
+export interface InPlaceCommitResult {
   database: string
   /** The name under which the replaced data is kept. */
   keptAs?: string
@@ -260,7 +260,7 @@ export interface Swapped {
 }
 
 /** The input for pruning an engine's own WAL archive. */
-export interface ArchiveKeeping {
+export interface WalRetentionRequest {
   /** The recovery window, such as `7d`. Every moment in it must remain recoverable. */
   window: string
   /** The recovery points of all sources that use the archive. `sound` means no failed verification, so replay may start from it. */
@@ -271,9 +271,9 @@ export interface ArchiveKeeping {
 }
 
 /** The input for planning the pruning of a `holdfast wal-push` archive. `held` lists its segments. */
-export interface LogKeeping {
+export interface LogRetentionRequest {
   archive: string
-  held: readonly Held[]
+  held: readonly ArchivedWalFile[]
   /** All retained recovery points, regardless of their archive. */
   points: readonly Manifest[]
   /** IDs of the recovery points that failed verification, or whose dependency did. */
@@ -283,7 +283,7 @@ export interface LogKeeping {
 }
 
 /** The segments to prune from a `holdfast wal-push` archive. */
-export interface LogLeaving {
+export interface LogRetentionPlan {
   /** Segment names, oldest first. Pruning them never leaves a gap. */
   go: string[]
   /** The number of expired segments that are kept, and the recovery point that needs them. */
@@ -291,11 +291,11 @@ export interface LogLeaving {
   /** The reason why nothing can be pruned. */
   left?: string
   /** Gaps in the log after the recovery point `after`. Replay from that recovery point cannot pass them. */
-  missing?: { gaps: Gap[]; after: string }
+  missing?: { gaps: EntryGap[]; after: string }
 }
 
 /** A backup that was taken without Holdfast and can be imported. */
-export interface FoundBackup {
+export interface ImportableBackup {
   /** A stable identifier that does not depend on the location, such as a digest or an engine label. */
   origin: string
   /** Its location, for display. */
@@ -312,9 +312,9 @@ export interface FoundBackup {
 }
 
 /** The result of scanning for backups to import. */
-export interface FoundBackups {
+export interface ImportScanResult {
   /** Oldest first, so that each backup follows its dependencies. */
-  backups: FoundBackup[]
+  backups: ImportableBackup[]
   /** Number of backups that were imported earlier. */
   already: number
   /** Skipped items with the reason. `broken` is true for a damaged backup, and false for an item that is not a backup of this source. */
@@ -322,32 +322,32 @@ export interface FoundBackups {
 }
 
 /** Imports existing backups as recovery points. The originals are never changed or removed. */
-export interface Adoption {
+export interface BackupImporter {
   /**
    * Scans paths or other driver-specific locations for backups.
    *
    * @param known - Origins of the recovery points of all sources that share the engine's repository.
    * @param own - Origins of this source's recovery points, which an imported backup may depend on.
    */
-  find(context: DriverContext, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<FoundBackups>
+  find(context: DriverContext, from: readonly string[], known: ReadonlySet<string>, own?: ReadonlySet<string>): Promise<ImportScanResult>
   /** Imports a backup that `find` returned. Throws INTEGRITY if it has changed since the scan. */
   take(
     context: DriverContext,
-    backup: FoundBackup,
+    backup: ImportableBackup,
     id: string,
     sink: ArtifactSink,
-  ): Promise<Captured & { versions: Record<string, string> }>
+  ): Promise<BackupOutput & { versions: Record<string, string> }>
 }
 
 /** Whether enough was written to take another backup. */
-export interface Due {
+export interface BackupDueResult {
   due: boolean
   /** The reason, for operators who inspect a run that did nothing. */
   detail: string
 }
 
 /** The input for pruning the snapshots that an engine keeps on the source host. */
-export interface SnapshotKeeping {
+export interface SnapshotRetentionRequest {
   /** Snapshots younger than this duration, such as `7d`, are kept. */
   keep: string
   /** The recovery points that were verified by a restore. */
@@ -366,12 +366,12 @@ export interface SourceDriver {
     /** True if a recovery point may reuse objects of `BackupRequest.base`. A driver with incremental backups does so only for those. */
     sharesObjects?: boolean
     /** The supported restore options. Others are refused before the restore starts. */
-    choices?: readonly (keyof RestoreChoice)[]
+    choices?: readonly (keyof DriverRestoreOptions)[]
   }
   /** Inspects the source without changing it. */
-  preflight(context: DriverContext): Promise<Preflight>
+  preflight(context: DriverContext): Promise<PreflightResult>
   /** Makes the engine write a file or snapshot, which `capture` then uploads. A retry finds the existing snapshot by the request's ID. */
-  snapshot?(context: DriverContext, request: CaptureRequest): Promise<Snapshot>
+  snapshot?(context: DriverContext, request: BackupRequest): Promise<SnapshotHandle>
   /** Removes the snapshot with this ID, including the leftovers of a killed attempt. It is idempotent. */
   removeSnapshot?(context: DriverContext, id: string): Promise<void>
   /**
@@ -380,7 +380,7 @@ export interface SourceDriver {
    */
   mark?(context: DriverContext, label: string): Promise<Record<string, string>>
   /** Takes one consistent backup. It leaves nothing on the source except its snapshot, even after a failure or cancellation. */
-  capture(context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured>
+  capture(context: DriverContext, request: BackupRequest, sink: ArtifactSink): Promise<BackupOutput>
   /**
    * Restores a recovery point to a new instance in `dir`, isolated from archiving, replication and the network. It first removes the
    * leftovers of an earlier attempt. Drivers without point-in-time recovery refuse `to`.
@@ -389,36 +389,36 @@ export interface SourceDriver {
     context: DriverContext,
     manifest: Manifest,
     source: ArtifactSource,
-    options: { dir: string; to?: RestoreTarget; promote?: boolean; choice?: RestoreChoice },
-  ): Promise<Restored>
+    options: { dir: string; to?: ReplayStopTarget; promote?: boolean; choice?: DriverRestoreOptions },
+  ): Promise<RestoreOutput>
   /** Runs the checks of this depth on a restored instance. A failed check is returned, not thrown. */
   verify(
     context: DriverContext,
     manifest: Manifest,
-    target: Target,
-    options: { depth: 'restore' | 'full'; assertions: readonly UserAssertion[] },
-  ): Promise<Assertion[]>
+    target: RestoredInstance,
+    options: { depth: 'restore' | 'full'; assertions: readonly UserDefinedCheck[] },
+  ): Promise<VerificationCheck[]>
   /** Stops the instance and removes `dir`. It is idempotent, and also works after a partial restore. */
   destroy(target: { dir: string }): Promise<void>
   /** Selects the base backup and timeline for a target, without side effects. Throws TARGET_OUT_OF_RANGE or TARGET_AMBIGUOUS. */
-  plan?(target: RestoreTarget, manifests: readonly Manifest[]): Promise<{ label: string; timeline: number; pointId?: string }>
+  plan?(target: ReplayStopTarget, manifests: readonly Manifest[]): Promise<{ label: string; timeline: number; pointId?: string }>
   /** Returns the recovery windows and gaps of a source that archives its log. */
-  window?(): Promise<Windows>
+  window?(): Promise<RecoveryWindows>
   /** Verification at depth `list` for a backup that the engine stores: checks that it exists, without reading its data. */
-  listReference?(manifest: Manifest): Promise<Assertion[]>
+  listReference?(manifest: Manifest): Promise<VerificationCheck[]>
   /**
    * Verification at depth `read` for backups that the engine stores: reads the engine's whole repository, without a time limit. With
    * `manifest`, it reports only the damage that affects that recovery point.
    */
   verifyRepository?(context: DriverContext, manifest?: Manifest): Promise<{ ok: boolean; problems: string[] }>
   /** Absent if the source cannot be restored in place. */
-  live?: LiveRestore
+  live?: InPlaceRestore
   /** Explains why `live` is absent, or what to do instead. */
   readonly notLive?: string
   /** Absent if the driver cannot import backups. */
-  readonly adoption?: Adoption
+  readonly adoption?: BackupImporter
   /** Returns the changes that a restore in place would make, without changing anything. */
-  diff?(manifest: Manifest, choice: RestoreChoice, looking: Looking): Promise<Difference>
+  diff?(manifest: Manifest, choice: DriverRestoreOptions, reader: PointReadContext): Promise<RestoreDiff>
   /** Deletes the engine's backup with this label, after its manifest was deleted. It is idempotent. */
   expirePoint?(label: string): Promise<void>
   /** Returns the labels of the engine backups that depend on this one, and would make `expirePoint` refuse. */
@@ -432,21 +432,21 @@ export interface SourceDriver {
    * Prunes the WAL from before the recovery window, except the WAL that makes each recovery point consistent. With `dryRun`, it only
    * reports the amount. If nothing can be pruned, the reason is returned, not thrown.
    */
-  expireArchive?(keeping: ArchiveKeeping): Promise<ArchiveExpiry>
+  expireArchive?(retention: WalRetentionRequest): Promise<ArchiveExpiry>
   /** Returns the labels of the base backups that the recovery window needs. */
-  findBases?(keeping: Pick<ArchiveKeeping, 'window' | 'points'>): Promise<string[]>
+  findBases?(retention: Pick<WalRetentionRequest, 'window' | 'points'>): Promise<string[]>
   /** Selects the segments of a `holdfast wal-push` archive that no recovery point needs. It deletes nothing. */
-  planLog?(keeping: LogKeeping): LogLeaving
+  planLog?(retention: LogRetentionRequest): LogRetentionPlan
   /** Decides whether enough was written since the newest recovery point to take another. */
-  due?(context: DriverContext, newest: Manifest | undefined): Promise<Due>
+  due?(context: DriverContext, newest: Manifest | undefined): Promise<BackupDueResult>
   /** Prunes the engine's snapshots on the source host, but only those whose content is in a verified recovery point. */
-  expireSnapshots?(context: DriverContext, keeping: SnapshotKeeping): Promise<SnapshotExpiry>
+  expireSnapshots?(context: DriverContext, retention: SnapshotRetentionRequest): Promise<SnapshotExpiry>
   /** Ends the current WAL segment and returns its name once the archive has it. */
   switchWal?(): Promise<string>
 }
 
 /** The dependencies that a driver receives in addition to the configuration of its source. */
-export interface DriverWiring {
+export interface DriverDependencies {
   /** The name of the source. */
   source: string
   /** PostgreSQL only: returns the current connection string. In a failover group, it points to the primary site. */
@@ -454,7 +454,7 @@ export interface DriverWiring {
   /** Resolves a secret reference. Call it only when the value is needed. */
   secret(reference: string): Promise<string>
   /** Opens a `holdfast wal-push` archive by name. With `together`, it includes the archive's replicas, which may reach further back. */
-  archive?(name: string, options?: { together?: boolean }): Promise<FetchingArchive>
+  archive?(name: string, options?: { together?: boolean }): Promise<FetchableWalArchive>
   /** The Temporal server and namespace that Holdfast runs on, which a restore must never overwrite. */
   orchestrator: { address: string; namespace: string }
 }

@@ -15,7 +15,7 @@ import { rocksdbSource } from './rocksdb/config.ts'
 import { temporalSource } from './temporal/config.ts'
 import { vaultSource } from './vault/config.ts'
 
-interface Registered {
+interface DriverRegistration {
   readonly config: z.ZodObject
   readonly staged?: boolean
   load(): Promise<{ createDriver: unknown }>
@@ -37,7 +37,7 @@ export const DRIVERS = {
   rocksdb: { config: rocksdbSource, staged: true, load: () => import('./rocksdb/index.ts') },
   temporal: { config: temporalSource, load: () => import('./temporal/index.ts') },
   vault: { config: vaultSource, load: () => import('./vault/index.ts') },
-} as const satisfies Record<string, Registered>
+} as const satisfies Record<string, DriverRegistration>
 
 /** True if the driver first creates a file or snapshot, which a separate activity then uploads. */
-export const isStaged = (driver: keyof typeof DRIVERS): boolean => (DRIVERS[driver] as Registered).staged === true
+export const isStaged = (driver: keyof typeof DRIVERS): boolean => (DRIVERS[driver] as DriverRegistration).staged === true

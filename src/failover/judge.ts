@@ -1,17 +1,17 @@
 /** Decides the direction and epoch of a failover from the state of both sites, and checks its preconditions. Performs no I/O. */
-import type { PairMode, SiteFacts } from '../contract/failover.ts'
+import type { FailoverMode, SiteFacts } from '../contract/failover.ts'
 import { HoldfastError } from '../core/errors.ts'
 
-export interface Question {
+export interface FailoverPlanInput {
   group: string
-  mode: PairMode
+  mode: FailoverMode
   /** The site that is primary in normal times. */
   home: string
   facts: Record<string, SiteFacts>
 }
 
 /** The old and new primary site, the new epoch, and the precondition checks. A failed check with `blocks` prevents the run. */
-export interface Judged {
+export interface FailoverDecision {
   from: string
   to: string
   epoch: number
@@ -23,36 +23,41 @@ export interface Judged {
  *
  * @throws NOT_READY if the direction cannot be determined, for example if both sites accept writes, or if a failback has nothing to do.
  */
-export function judge({ group, mode, home, facts }: Question): Judged {
+export function decideFailover({ group, mode, home, facts }: FailoverPlanInput): FailoverDecision {
   const names = Object.keys(facts)
   const running = names.filter((name) => facts[name]?.role === 'primary')
   if (running.length > 1)
-    throw notReady(group, `both ${running.join(' and ')} accept writes`, 'find out which one is the primary, and stop the other one now')
+    throw notReadyError(
+      group,
+      `both ${running.join(' and ')} accept writes`,
+      'find out which one is the primary, and stop the other one now',
+    )
   const primary = running[0]
-  const from = mode === 'unplanned' ? (primary ?? downSide(names, facts, home)) : primary
-  if (!from) throw noPrimary(group, facts)
+  const from = mode === 'unplanned' ? (primary ?? findFailedPrimary(names, facts, home)) : primary
+  if (!from) throw noPrimaryError(group, facts)
   const to = names.find((name) => name !== from)
-  if (!to) throw notReady(group, 'the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
-  if (mode === 'failback' && from === home) throw notReady(group, `${home} is already the primary`, 'nothing: there is no failback to do')
+  if (!to) throw notReadyError(group, 'the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
+  if (mode === 'failback' && from === home)
+    throw notReadyError(group, `${home} is already the primary`, 'nothing: there is no failback to do')
   const target = facts[to]
-  const findings = [...findingsOf(mode, to, target), ...lifeOf(from, facts[from])]
+  const findings = [...checkTargetSite(mode, to, target), ...checkOldPrimaryDown(from, facts[from])]
   const epochs = names.map((name) => facts[name]?.epoch ?? 0)
   return { from, to, epoch: Math.max(...epochs) + 1, findings }
 }
 
 /** Returns the failed primary: the site opposite the standby, or the home site if no site is a running standby. */
-function downSide(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
+function findFailedPrimary(names: string[], facts: Record<string, SiteFacts>, home: string): string | undefined {
   const standby = names.find((name) => facts[name]?.role === 'standby')
   return standby ? names.find((name) => name !== standby) : home
 }
 
-function findingsOf(mode: PairMode, to: string, target: SiteFacts | undefined): Judged['findings'] {
+function checkTargetSite(mode: FailoverMode, to: string, target: SiteFacts | undefined): FailoverDecision['findings'] {
   if (mode === 'failback') return []
-  return mode === 'rebuild' ? [hostAnswers(to, target)] : [hostAnswers(to, target), ...standbyFindings(to, target)]
+  return mode === 'rebuild' ? [checkHostReachable(to, target)] : [checkHostReachable(to, target), ...checkStandby(to, target)]
 }
 
 /** Warns the approver if the old primary still answers and only its worker is down. */
-const lifeOf = (from: string, { listensAt }: Partial<SiteFacts> = {}): Judged['findings'] =>
+const checkOldPrimaryDown = (from: string, { listensAt }: Partial<SiteFacts> = {}): FailoverDecision['findings'] =>
   listensAt === undefined
     ? []
     : [
@@ -64,14 +69,14 @@ const lifeOf = (from: string, { listensAt }: Partial<SiteFacts> = {}): Judged['f
         },
       ]
 
-const hostAnswers = (to: string, target: SiteFacts | undefined): Judged['findings'][number] => ({
+const checkHostReachable = (to: string, target: SiteFacts | undefined): FailoverDecision['findings'][number] => ({
   name: 'host answers',
   ok: target?.reachable ?? false,
   blocks: true,
   detail: target?.reachable ? `${to} answers` : `the worker on the host of ${to} does not answer`,
 })
 
-function standbyFindings(to: string, target: SiteFacts | undefined): Judged['findings'] {
+function checkStandby(to: string, target: SiteFacts | undefined): FailoverDecision['findings'] {
   const standby = target?.role === 'standby'
   return [
     {
@@ -95,26 +100,26 @@ function standbyFindings(to: string, target: SiteFacts | undefined): Judged['fin
 }
 
 /** Builds the error for a group without a known primary. A site that does not answer may still be accepting writes. */
-function noPrimary(group: string, facts: Question['facts']): HoldfastError {
+function noPrimaryError(group: string, facts: FailoverPlanInput['facts']): HoldfastError {
   const silent = Object.entries(facts).filter(([, { reachable, running, role }]) => !reachable || (running && role === 'down'))
-  if (silent.length === 0) return notReady(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
-  const told = silent.map(([name, { why }]) => `${name} does not answer${why === undefined ? '' : ` (${why})`}`)
+  if (silent.length === 0) return notReadyError(group, 'no site accepts writes', `holdfast failover ${group} --reason <text>`)
+  const reasons = silent.map(([name, { why }]) => `${name} does not answer${why === undefined ? '' : ` (${why})`}`)
   const [alive] = silent.filter(([, { listensAt }]) => listensAt !== undefined)
   if (alive) {
     const [name, { why, listensAt }] = alive
-    return notReady(
+    return notReadyError(
       group,
       `the server of ${name} answers at ${listensAt}, but the worker on its host does not${why === undefined ? '' : ` (${why})`}`,
       `start or restart the worker on the host of ${name}, then try again: an unplanned failover is for a primary that is gone`,
     )
   }
-  return notReady(
+  return notReadyError(
     group,
-    `Holdfast cannot tell which site accepts writes: ${told.join('; ')}`,
+    `Holdfast cannot tell which site accepts writes: ${reasons.join('; ')}`,
     `check its server and the worker on its host; if it is gone: holdfast failover ${group} --reason <text>`,
   )
 }
 
-function notReady(group: string, why: string, next: string): HoldfastError {
+function notReadyError(group: string, why: string, next: string): HoldfastError {
   return new HoldfastError('NOT_READY', `${group}: ${why}`, { object: group, next })
 }

@@ -1,6 +1,6 @@
-import type { PairPlan, SiteFacts } from '../contract/failover.ts'
+import type { FailoverPlan, SiteFacts } from '../contract/failover.ts'
 
-export interface Move {
+export interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>
@@ -9,7 +9,7 @@ export interface Move {
 }
 
 /** Warns about replication slots that the new primary lacks, because their consumers would silently miss changes. Never blocks the run. */
-export function leftSlots({ from, to, facts, own }: Move): PairPlan['findings'] {
+export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): FailoverPlan['findings'] {
   const finding = (ok: boolean, detail: string) => [{ name: 'replication slots', ok, blocks: false, detail }]
   const old = facts[from]?.slots
   if (!old) {
@@ -17,13 +17,13 @@ export function leftSlots({ from, to, facts, own }: Move): PairPlan['findings'] 
     return finding(false, `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new ones on ${to}`)
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
-  const left = old.filter(({ name }) => name !== own && !synced.has(name))
-  const names = (kind: 'logical' | 'physical') => left.filter((slot) => slot.kind === kind).map(({ name }) => name)
+  const missing = old.filter(({ name }) => name !== own && !synced.has(name))
+  const names = (kind: 'logical' | 'physical') => missing.filter((slot) => slot.kind === kind).map(({ name }) => name)
   const [logical, physical] = [names('logical'), names('physical')]
-  const told = [
+  const warnings = [
     logical.length > 0 &&
       `${to} does not have the slots ${logical.join(', ')} of ${from}, so their consumers miss changes. Create them on ${to}, and let each consumer read its tables again; PostgreSQL 17 copies slots that have failover = true`,
     physical.length > 0 && `standbys that stream through ${physical.join(', ')} of ${from} need that slot on ${to}`,
   ].filter((one) => one !== false)
-  return told.length > 0 ? finding(false, told.join('; ')) : finding(true, 'every slot exists on both sites')
+  return warnings.length > 0 ? finding(false, warnings.join('; ')) : finding(true, 'every slot exists on both sites')
 }

@@ -1,9 +1,9 @@
 import { lookup, Resolver } from 'node:dns/promises'
 import { isIP } from 'node:net'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { formatServer, parseServer, plainName } from './traffic/names.ts'
+import { formatNameServer, parseNameServer, normalizeDnsName } from './traffic/names.ts'
 
-export interface RouteOptions {
+export interface ResolveAddressOptions {
   /** Timeout of each query. Default: 2 s. */
   timeoutMs?: number
 }
@@ -18,17 +18,17 @@ const MAX_ALIASES = 8
  * @throws NOT_FOUND if the record has no address.
  * @throws TRAFFIC_UNCONFIRMED if the server does not answer.
  */
-export async function currentAddress(record: string, server: string, options: RouteOptions = {}): Promise<string> {
-  const resolver = await resolverFor(server, options)
-  let name = plainName(record)
+export async function resolveCurrentAddress(record: string, server: string, options: ResolveAddressOptions = {}): Promise<string> {
+  const resolver = await createResolver(server, options)
+  let name = normalizeDnsName(record)
   for (let aliases = 0; aliases <= MAX_ALIASES; aliases++) {
-    const [address] = await answer(resolver.resolve4(name), name, server)
+    const [address] = await awaitAnswer(resolver.resolve4(name), name, server)
     if (address) return address
-    const [alias] = await answer(resolver.resolveCname(name), name, server)
+    const [alias] = await awaitAnswer(resolver.resolveCname(name), name, server)
     if (!alias) break
-    name = plainName(alias)
+    name = normalizeDnsName(alias)
   }
-  const outside = name === plainName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
+  const outside = name === normalizeDnsName(record) ? undefined : await lookup(name, 4).catch(() => undefined)
   if (outside) return outside.address
   throw new HoldfastError('NOT_FOUND', `${server} has no address for ${record}`, {
     object: record,
@@ -36,17 +36,17 @@ export async function currentAddress(record: string, server: string, options: Ro
   })
 }
 
-async function resolverFor(server: string, { timeoutMs = 2_000 }: RouteOptions): Promise<Resolver> {
-  const { host, port } = parseServer(server)
+async function createResolver(server: string, { timeoutMs = 2_000 }: ResolveAddressOptions): Promise<Resolver> {
+  const { host, port } = parseNameServer(server)
   const address = isIP(host) ? host : (await lookup(host)).address
   // Create a new resolver for each lookup, because a reused resolver may cache answers.
   const resolver = new Resolver({ timeout: timeoutMs, tries: 1 })
-  resolver.setServers([formatServer(address, port)])
+  resolver.setServers([formatNameServer(address, port)])
   return resolver
 }
 
 /** Returns an empty list if the name or type does not exist, or if the server does not serve the zone. */
-async function answer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
+async function awaitAnswer(question: Promise<string[]>, name: string, server: string): Promise<string[]> {
   try {
     return await question
   } catch (error) {

@@ -7,14 +7,14 @@ import type { WorkflowResult } from '../contract/results.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { type Failure, failureOf } from '../runs/failure.ts'
 import { startRun } from '../runs/start.ts'
-import type { AgentParts } from './server.ts'
+import type { McpContext } from './server.ts'
 
-type Answer<T> = { structuredContent: T } | (CallToolResult & { isError: true })
+type ToolResult<T> = { structuredContent: T } | (CallToolResult & { isError: true })
 
 /** Runs a tool handler. Converts an exception to an error result with a code and a hint for the agent. */
-export async function answered<T extends object>(act: () => Promise<T>): Promise<Answer<T>> {
+export async function toToolResult<T extends object>(handler: () => Promise<T>): Promise<ToolResult<T>> {
   try {
-    return { structuredContent: await act() }
+    return { structuredContent: await handler() }
   } catch (error) {
     const { code, message, next } = failureOf(error)
     return { isError: true, content: [{ type: 'text', text: `${code}: ${message}\nNext: ${next}` }] }
@@ -26,7 +26,7 @@ export async function answered<T extends object>(act: () => Promise<T>): Promise
  *
  * @throws NOT_FOUND if the source is unknown or ambiguous.
  */
-export function sourceFor({ sources }: Config, source: string | undefined): string {
+export function resolveSourceName({ sources }: Config, source: string | undefined): string {
   const names = Object.keys(sources)
   const found = source ?? (names.length === 1 ? names[0] : undefined)
   if (found !== undefined && Object.hasOwn(sources, found)) return found
@@ -35,9 +35,9 @@ export function sourceFor({ sources }: Config, source: string | undefined): stri
 }
 
 /** MCP clients time out after one minute, so tools respond earlier. */
-const PATIENCE_MS = 45_000
+const MAX_WAIT_MS = 45_000
 
-export interface Run<T> {
+export interface ToolRun<T> {
   run: string
   /** Absent if the run failed or is still in progress. The `recovery.status` tool reports later outcomes. */
   result?: T
@@ -45,15 +45,15 @@ export interface Run<T> {
 }
 
 /** Starts a workflow and waits up to `MAX_WAIT_MS` for its result. */
-export async function runFor<T extends WorkflowType>(
-  { client }: AgentParts,
+export async function startAndWait<T extends WorkflowType>(
+  { client }: McpContext,
   type: T,
   input: WorkflowInput<T>,
-): Promise<Run<WorkflowResult<T>>> {
+): Promise<ToolRun<WorkflowResult<T>>> {
   const handle: WorkflowHandle = await startRun(await client(), type, input)
   const run = handle.workflowId
   const stop = new AbortController()
-  const timer = setTimeout(() => stop.abort(), PATIENCE_MS)
+  const timer = setTimeout(() => stop.abort(), MAX_WAIT_MS)
   try {
     const result = await handle.client.connection.withAbortSignal(stop.signal, () => handle.result())
     return { run, result: result as WorkflowResult<T> }
@@ -65,7 +65,7 @@ export async function runFor<T extends WorkflowType>(
 }
 
 /** Returns the result of a run, or undefined if it is still in progress. Throws if the run failed. */
-export function resultOf<T>({ result, failure }: Run<T>): T | undefined {
+export function unwrapRunResult<T>({ result, failure }: ToolRun<T>): T | undefined {
   if (!failure) return result
   throw new HoldfastError(failure.code as 'UNEXPECTED', failure.message, { next: failure.next })
 }

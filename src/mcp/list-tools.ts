@@ -4,12 +4,12 @@ import { z } from 'zod'
 import { omissionSchema } from '../core/records.ts'
 import { POINT_KINDS } from '../contract/vocabulary.ts'
 import { newestFirst } from '../core/points.ts'
-import { omissionsOf, surveyPlaces } from '../state/points.ts'
-import { statsOf } from '../state/source-stats.ts'
-import { answered, sourceFor } from './answer.ts'
-import type { AgentParts } from './server.ts'
+import { readOmissions, listRecoveryPoints } from '../state/points.ts'
+import { computeSourceStats } from '../state/source-stats.ts'
+import { toToolResult, resolveSourceName } from './answer.ts'
+import type { McpContext } from './server.ts'
 
-const listed = z.object({
+const listedBackupSchema = z.object({
   id: z.string(),
   source: z.string(),
   backup_type: z.string(),
@@ -21,7 +21,7 @@ const listed = z.object({
   omissions: z.array(omissionSchema).optional().describe('data of the source that the backup does not contain'),
 })
 
-export function addListTools(server: McpServer, { config, services }: AgentParts): void {
+export function addListTools(server: McpServer, { config, services }: McpContext): void {
   server.registerTool(
     'backup.list',
     {
@@ -32,15 +32,15 @@ export function addListTools(server: McpServer, { config, services }: AgentParts
         verified_only: z.boolean().default(false),
         limit: z.number().int().min(1).max(500).default(50),
       }),
-      outputSchema: z.object({ backups: z.array(listed), total_count: z.number() }),
+      outputSchema: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
       annotations: { readOnlyHint: true },
     },
     ({ source: name, backup_type, verified_only, limit }) =>
-      answered(async () => {
-        const { points } = await surveyPlaces(services, config, name === undefined ? undefined : sourceFor(config, name))
+      toToolResult(async () => {
+        const { points } = await listRecoveryPoints(services, config, name === undefined ? undefined : resolveSourceName(config, name))
         const wanted = points.filter(({ kind, good }) => (backup_type === undefined || kind === backup_type) && (good || !verified_only))
         const backups = wanted.toSorted(newestFirst).slice(0, limit)
-        const omissions = await Promise.all(backups.map((point) => (point.omitted ? omissionsOf(services, config, point) : undefined)))
+        const omissions = await Promise.all(backups.map((point) => (point.omitted ? readOmissions(services, config, point) : undefined)))
         return {
           backups: backups.map(({ id, source: of, kind, createdAt, sizeBytes, fileCount, good, description }, index) => ({
             ...{ id, source: of, backup_type: kind, created_at: createdAt, size_bytes: sizeBytes, file_count: fileCount, verified: good },
@@ -66,10 +66,10 @@ export function addListTools(server: McpServer, { config, services }: AgentParts
       annotations: { readOnlyHint: true },
     },
     ({ source: name }) =>
-      answered(async () => {
-        const found = sourceFor(config, name)
-        const { points } = await surveyPlaces(services, config, found)
-        return { ...statsOf(points, config.sources[found]) }
+      toToolResult(async () => {
+        const found = resolveSourceName(config, name)
+        const { points } = await listRecoveryPoints(services, config, found)
+        return { ...computeSourceStats(points, config.sources[found]) }
       }),
   )
 }

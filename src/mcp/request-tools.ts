@@ -4,12 +4,12 @@
 import type { McpServer } from '@modelcontextprotocol/server'
 import { z } from 'zod'
 import { requireRole } from '../access/roles.ts'
-import { shellWord } from '../core/shell.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import { runPagePath } from '../web/paths.ts'
-import { answered, type Run, resultOf, runFor, sourceFor } from './answer.ts'
-import type { AgentParts } from './server.ts'
+import { toToolResult, type ToolRun, unwrapRunResult, startAndWait, resolveSourceName } from './answer.ts'
+import type { McpContext } from './server.ts'
 
-const asked = {
+const requestFields = {
   success: z.boolean(),
   run: z.string(),
   running: z.boolean().optional(),
@@ -19,11 +19,11 @@ const asked = {
     .describe('a person has to confirm it first; tell them'),
 }
 
-export function addRequestTools(server: McpServer, parts: AgentParts): void {
+export function addDestructiveTools(server: McpServer, parts: McpContext): void {
   const { config, person, pageUrl } = parts
 
   /** A run that failed for lack of confirmation serves as the pending request. Its page offers the confirmation button. */
-  const pendingOf = ({ run, failure }: Run<unknown>) =>
+  const toPendingConfirmation = ({ run, failure }: ToolRun<unknown>) =>
     failure?.code === 'CONFIRM_MISMATCH' && {
       pending: {
         why: failure.message,
@@ -47,7 +47,7 @@ export function addRequestTools(server: McpServer, parts: AgentParts): void {
         target_path: z.string().optional().describe('the same, in this folder, for sources that restore to one'),
       }),
       outputSchema: z.object({
-        ...asked,
+        ...requestFields,
         restored_from: z.string().optional(),
         safety_backup_id: z.string().optional(),
         connect: z.string().optional().describe('how to connect to the new instance'),
@@ -55,16 +55,21 @@ export function addRequestTools(server: McpServer, parts: AgentParts): void {
       annotations: { destructiveHint: true },
     },
     ({ source, backup_id: recoveryPoint, new_instance: isNew, target_path: into }) =>
-      answered(async () => {
+      toToolResult(async () => {
         requireRole(person, 'operator', 'restore')
         const place = into !== undefined ? ({ target: 'beside', into } as const) : ({ target: isNew ? 'beside' : 'live' } as const)
-        const run = await runFor(parts, 'restore', { source: sourceFor(config, source), recoveryPoint, requestedBy: person.name, ...place })
-        const pending = pendingOf(run)
+        const run = await startAndWait(parts, 'restore', {
+          source: resolveSourceName(config, source),
+          recoveryPoint,
+          requestedBy: person.name,
+          ...place,
+        })
+        const pending = toPendingConfirmation(run)
         if (pending) return { success: false, run: run.run, ...pending }
-        const result = resultOf(run)
+        const result = unwrapRunResult(run)
         if (!result) return { success: false, run: run.run, running: true }
         const { id, safetyBackup, connect, connection } = result
-        const how = connect ?? (connection === undefined ? undefined : `psql ${shellWord(connection)}`)
+        const how = connect ?? (connection === undefined ? undefined : `psql ${quoteShellArg(connection)}`)
         return {
           ...{ success: true, run: run.run, restored_from: id },
           ...(safetyBackup !== undefined && { safety_backup_id: safetyBackup }),
@@ -78,21 +83,21 @@ export function addRequestTools(server: McpServer, parts: AgentParts): void {
     {
       description: 'Ask for a backup to be deleted. A person confirms it',
       inputSchema: z.object({ source: z.string().optional(), backup_id: z.string() }),
-      outputSchema: z.object({ ...asked, deleted_backup_id: z.string().optional() }),
+      outputSchema: z.object({ ...requestFields, deleted_backup_id: z.string().optional() }),
       annotations: { destructiveHint: true },
     },
     ({ source, backup_id: recoveryPoint }) =>
-      answered(async () => {
+      toToolResult(async () => {
         requireRole(person, 'operator', 'ask for a deletion')
-        const name = sourceFor(config, source)
+        const name = resolveSourceName(config, source)
         // The empty `confirm` makes the run fail with CONFIRM_MISMATCH, which creates the pending request.
-        const run = await runFor(parts, 'deleteRecoveryPoint', { source: name, recoveryPoint, confirm: '', requestedBy: person.name })
-        const pending = pendingOf(run)
+        const run = await startAndWait(parts, 'deleteRecoveryPoint', { source: name, recoveryPoint, confirm: '', requestedBy: person.name })
+        const pending = toPendingConfirmation(run)
         if (!pending) {
-          resultOf(run)
+          unwrapRunResult(run)
           return { success: false, run: run.run, running: true }
         }
-        pending.pending.confirm_by_command = `holdfast delete ${name} ${shellWord(recoveryPoint)} --confirm ${shellWord(recoveryPoint)}`
+        pending.pending.confirm_by_command = `holdfast delete ${name} ${quoteShellArg(recoveryPoint)} --confirm ${quoteShellArg(recoveryPoint)}`
         return { success: false, run: run.run, ...pending }
       }),
   )

@@ -2,11 +2,11 @@
 import { once } from 'node:events'
 import { serveStdio } from '@modelcontextprotocol/server/stdio'
 import type { Config } from '../config/schema.ts'
-import { createCollect } from '../state/collect.ts'
+import { createOverviewCollector } from '../state/collect.ts'
 import { createConnection } from '../temporal/connection.ts'
-import { type AgentParts, createMcpServer } from './server.ts'
+import { type McpContext, createMcpServer } from './server.ts'
 
-export interface StdinServing extends Pick<AgentParts, 'services' | 'pageUrl'> {
+export interface StdioServerOptions extends Pick<McpContext, 'services' | 'pageUrl'> {
   config: Config
   name: string
 }
@@ -15,10 +15,10 @@ export interface StdinServing extends Pick<AgentParts, 'services' | 'pageUrl'> {
  * Serves the agent with the operator role and without a token, because the local user already has full access. Destructive operations still
  * need confirmation by a person.
  */
-export async function serveStdin({ services, config, name, pageUrl }: StdinServing): Promise<void> {
+export async function serveStdin({ services, config, name, pageUrl }: StdioServerOptions): Promise<void> {
   const connection = createConnection(config.temporal)
   const client = connection.connected
-  const overview = createCollect({ config, services, client })
+  const overview = createOverviewCollector({ config, services, client })
   const person = { name: `agent of ${name}`, role: 'operator', by: 'place', agent: true } as const
   const served = serveStdio(() => createMcpServer({ config, services, client, overview, person, pageUrl }))
   await once(process.stdin, 'close')

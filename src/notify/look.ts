@@ -1,16 +1,16 @@
 /** Decides which notifications and monitoring pings are due, based on the same overview that the web UI shows. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
-import type { Due, Watch } from '../contract/notify.ts'
+import type { PendingNotifications, NotifyState } from '../contract/notify.ts'
 import type { Overview } from '../state/overview.ts'
 import { groupIncidents } from './groups.ts'
 import { healthIncidents } from './health.ts'
-import { pingsOf } from './pings.ts'
-import { channelIncidents, type Reasons, runIncidents, waitingIncidents } from './runs.ts'
-import { follow, messagesOf } from './threads.ts'
+import { planPings } from './pings.ts'
+import { channelIncidents, type RunSummaries, runIncidents, waitingIncidents } from './runs.ts'
+import { updateThreads, listDueMessages } from './threads.ts'
 
-export interface Seen {
+export interface NotificationInput {
   overview: Overview
-  reasons: Reasons
+  reasons: RunSummaries
 }
 
 /**
@@ -19,11 +19,11 @@ export interface Seen {
  *
  * @param previous - The state from the previous call. Undefined on the first call.
  */
-export function dueNow({ overview, reasons }: Seen, config: Config, before?: Watch): Due {
+export function planNotifications({ overview, reasons }: NotificationInput, config: Config, previous?: NotifyState): PendingNotifications {
   const { at } = overview
   const silent = new Map(Object.entries(overview.silent))
   const { notifications } = config
-  const last = before ?? { since: at, threads: [], ended: {}, pinged: {}, unsent: [] }
+  const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, unsent: [] }
   const known = { ...overview, sources: overview.sources.filter(({ isUnknown }) => !isUnknown) }
   const incidents = [
     ...waitingIncidents(known),
@@ -33,15 +33,15 @@ export function dueNow({ overview, reasons }: Seen, config: Config, before?: Wat
     ...channelIncidents(last.unsent, Object.keys(notifications.channels)),
   ]
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
-  const followed = follow(
+  const updated = updateThreads(
     last,
     { at, incidents, isUnknown: (id) => unknown.has(id) || (silent.size > 0 && (id === 'records' || /^(log|replica)\//.test(id))) },
     notifications,
   )
   return {
-    watch: { since: last.since, ...followed, pinged: last.pinged, unsent: [] },
-    messages: messagesOf(followed.threads, at, notifications),
-    pings: pingsOf(known, config, last),
+    watch: { since: last.since, ...updated, pinged: last.pinged, unsent: [] },
+    messages: listDueMessages(updated.threads, at, notifications),
+    pings: planPings(known, config, last),
     heartbeat: notifications.heartbeat !== undefined,
   }
 }

@@ -1,19 +1,19 @@
 /** Runs that failed or wait for a person. Pure. */
 import { plural } from '../core/readable.ts'
-import { shellWord } from '../core/shell.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import { runName } from '../runs/name.ts'
-import { failedRuns, isByHand, placeOf } from '../state/failed-runs.ts'
-import { SWITCHES } from '../state/groups.ts'
+import { failedRuns, isManualRun, getRunSeriesKey } from '../state/failed-runs.ts'
+import { SWITCH_WORKFLOWS } from '../state/groups.ts'
 import type { Overview } from '../state/overview.ts'
 import type { Incident } from './incident.ts'
 
 /** The error message or result summary of each finished run, by workflow ID. */
-export type Reasons = ReadonlyMap<string, string>
+export type RunSummaries = ReadonlyMap<string, string>
 
 /** Returns an incident for each run that waits for an operator, except failovers and failbacks. */
 export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incident[] {
   return waiting
-    .filter(({ run }) => !SWITCHES.includes(run.type))
+    .filter(({ run }) => !SWITCH_WORKFLOWS.includes(run.type))
     .map(({ run, text, commands }) => ({
       id: `waiting/${run.workflowId}`,
       kind: 'waiting',
@@ -24,17 +24,17 @@ export function waitingIncidents({ waiting }: Pick<Overview, 'waiting'>): Incide
 }
 
 /** Failed runs that a person started. They do not affect health, and each is reported once. */
-export function runIncidents(overview: Overview, reasons: Reasons): Incident[] {
+export function runIncidents(overview: Overview, reasons: RunSummaries): Incident[] {
   return failedRuns(overview)
-    .filter(isByHand)
+    .filter(isManualRun)
     .map((run) => ({
-      id: `run/${placeOf(run)}`,
+      id: `run/${getRunSeriesKey(run)}`,
       kind: 'run',
       state: 'failed',
       title: `${runName(run)} failed`,
       text: {
         what: reasons.get(run.workflowId) ?? `${runName(run)} failed.`,
-        commands: [`holdfast status --run ${shellWord(run.workflowId)}`],
+        commands: [`holdfast status --run ${quoteShellArg(run.workflowId)}`],
       },
       once: true,
     }))

@@ -1,11 +1,11 @@
 /** Tracks the message thread of each incident, and decides when and on which channels the next message is due. Performs no I/O. */
 import { createHash } from 'node:crypto'
 import type { NotificationsConfig } from '../config/schema.ts'
-import type { IncidentText, Message, Thread, Watch } from '../contract/notify.ts'
+import type { IncidentText, NotificationMessage, IncidentThread, NotifyState } from '../contract/notify.ts'
 import type { Incident } from './incident.ts'
-import { channelsFor, customerChannels, delayMs, severityOf } from './severities.ts'
+import { selectOperatorChannels, selectCustomerChannels, delayMs, getSeverity } from './severities.ts'
 
-export interface Now {
+export interface IncidentSnapshot {
   at: string
   incidents: readonly Incident[]
   /** Returns true if the state of an incident cannot be determined. Its thread then stays unchanged. */
@@ -13,80 +13,91 @@ export interface Now {
 }
 
 /** Stop retrying the final message this long after the incident ended. */
-const LATE_MS = 86_400_000
+const MAX_DELIVERY_DELAY_MS = 86_400_000
 const ENDED = 'ended'
-const isTold = (told: Thread['told']): boolean => Object.values(told).every((state) => state === ENDED)
+const isEndDelivered = (told: IncidentThread['told']): boolean => Object.values(told).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
-export type Threads = Pick<Watch, 'threads' | 'ended'>
+export type Threads = Pick<NotifyState, 'threads' | 'ended'>
 
 /** Opens, updates and closes threads to match the current incidents. */
-export function follow(before: Pick<Watch, 'since' | 'threads' | 'ended'>, now: Now, config: NotificationsConfig): Threads {
+export function updateThreads(
+  before: Pick<NotifyState, 'since' | 'threads' | 'ended'>,
+  now: IncidentSnapshot,
+  config: NotificationsConfig,
+): Threads {
   const { at, incidents, isUnknown } = now
   const open = new Map(before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])))
   const seen = new Set(incidents.map(({ id }) => id))
-  const past = before.threads.filter(({ endedAt, told }) => endedAt !== undefined && !isTold(told) && ageMs(endedAt, at) < LATE_MS)
-  const gone = [...open.values()].filter(({ id }) => !seen.has(id))
+  const past = before.threads.filter(
+    ({ endedAt, told }) => endedAt !== undefined && !isEndDelivered(told) && ageMs(endedAt, at) < MAX_DELIVERY_DELAY_MS,
+  )
+  const resolved = [...open.values()].filter(({ id }) => !seen.has(id))
   const threads = [
     ...past,
-    ...gone.flatMap((thread) => (isUnknown(thread.id) ? thread : thread.once ? [] : { ...thread, endedAt: at, text: over(thread) })),
+    ...resolved.flatMap((thread) =>
+      isUnknown(thread.id) ? thread : thread.once ? [] : { ...thread, endedAt: at, text: createResolvedText(thread) },
+    ),
     ...incidents.flatMap((incident) => {
       const thread = open.get(incident.id)
-      if (incident.over === undefined) return thread ? changed(thread, incident, { at, config }) : opened(incident, { at, config })
-      if (thread) return { ...changed(thread, incident, { at, config }), endedAt: at }
+      if (incident.over === undefined) return thread ? updateThread(thread, incident, { at, config }) : openThread(incident, { at, config })
+      if (thread) return { ...updateThread(thread, incident, { at, config }), endedAt: at }
       const isNews = !incident.quiet && incident.over > (before.ended[incident.id] ?? before.since)
-      return isNews ? { ...opened(incident, { at, config }), endedAt: at } : []
+      return isNews ? { ...openThread(incident, { at, config }), endedAt: at } : []
     }),
   ]
   return { threads, ended: Object.fromEntries(incidents.flatMap(({ id, over: end }) => (end === undefined ? [] : [[id, end]]))) }
 }
 
-interface When {
+interface ThreadContext {
   at: string
   config: NotificationsConfig
 }
 
-function opened({ id, kind, title, text, state, customers, once }: Incident, { at, config }: When): Thread {
+function openThread({ id, kind, title, text, state, customers, once }: Incident, { at, config }: ThreadContext): IncidentThread {
   const key = createHash('sha256').update(`${id} ${at}`).digest('hex').slice(0, 12)
-  const severity = severityOf(config, kind)
+  const severity = getSeverity(config, kind)
   const told = {}
   return { id, key, severity, ...(customers && { customers }), ...(once && { once }), title, text, state, openedAt: at, since: at, told }
 }
 
-function changed(thread: Thread, { kind, text, state }: Incident, { at, config }: When): Thread {
-  const severity = severityOf(config, kind)
+function updateThread(thread: IncidentThread, { kind, text, state }: Incident, { at, config }: ThreadContext): IncidentThread {
+  const severity = getSeverity(config, kind)
   return { ...thread, text, state, severity, since: severity === thread.severity ? thread.since : at }
 }
 
 /** Returns the closing text for an incident that is no longer observed. */
-function over({ title, customers, text: { path, owner } }: Thread): IncidentText {
+function createResolvedText({ title, customers, text: { path, owner } }: IncidentThread): IncidentText {
   const what = customers ? 'The interruption is over.' : `This is no longer so: ${title}.`
   return { what, ...(path !== undefined && { path }), ...(owner !== undefined && { owner }) }
 }
 
 /** Returns the messages that are due for these threads, in thread order. */
-export function messagesOf(threads: readonly Thread[], at: string, config: NotificationsConfig): Message[] {
+export function listDueMessages(threads: readonly IncidentThread[], at: string, config: NotificationsConfig): NotificationMessage[] {
   return threads.flatMap((thread) => {
     const { told, endedAt, customers, severity } = thread
     const state = endedAt === undefined ? thread.state : ENDED
-    const wanted = customers ? customerChannels(config) : channelsFor(config, severity)
+    const wanted = customers ? selectCustomerChannels(config) : selectOperatorChannels(config, severity)
     // A channel that received a message of the thread also receives its updates, even if the severity changed.
     const channels = new Set([...wanted, ...Object.keys(told).filter((name) => Object.hasOwn(config.channels, name))])
     return [...channels]
       .filter((channel) => told[channel] !== state && (told[channel] !== undefined || isDue(thread, at, config)))
-      .map((channel) => messageFor(channel, { thread, state, config }))
+      .map((channel) => buildMessage(channel, { thread, state, config }))
   })
 }
 
 /**
  * Decides whether a channel's first message is due. An ended incident is reported only if it had already ended when it was first observed.
  */
-function isDue({ openedAt, endedAt, since, severity, customers }: Thread, at: string, config: NotificationsConfig): boolean {
+function isDue({ openedAt, endedAt, since, severity, customers }: IncidentThread, at: string, config: NotificationsConfig): boolean {
   if (endedAt !== undefined) return endedAt === openedAt
   return customers === true || ageMs(since, at) >= delayMs(config, severity)
 }
 
-function messageFor(channel: string, { thread, state, config }: { thread: Thread; state: string; config: NotificationsConfig }): Message {
+function buildMessage(
+  channel: string,
+  { thread, state, config }: { thread: IncidentThread; state: string; config: NotificationsConfig },
+): NotificationMessage {
   const { id, key, severity, customers, title, text, openedAt, endedAt, told } = thread
   const first = !told[channel]
   const { pageUrl, contacts } = config

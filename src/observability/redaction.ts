@@ -2,12 +2,12 @@
 
 const secrets = new Set<string>()
 /** Shorter values are not redacted, because they would match ordinary words. */
-const SHORTEST = 4
+const MIN_SECRET_LENGTH = 4
 
 /** Registers a value for redaction. If it is a connection string, its password is also registered separately. */
 export function hideSecret(value: string): void {
-  for (const word of [value, ...passwordsIn(value)]) {
-    if (word.length < SHORTEST) continue
+  for (const word of [value, ...extractPasswords(value)]) {
+    if (word.length < MIN_SECRET_LENGTH) continue
     secrets.add(word)
     // Log lines are JSON, so also register the escaped form.
     secrets.add(JSON.stringify(word).slice(1, -1))
@@ -22,15 +22,15 @@ export function redact(text: string): string {
   return result
 }
 
-function passwordsIn(connection: string): string[] {
+function extractPasswords(connection: string): string[] {
   const words = /\bpassword\s*=\s*(?:'((?:[^'\\]|\\.)*)'|(\S+))/.exec(connection)
   const url = /^\w+:\/\/[^:/@\s]*:([^@\s]*)@/.exec(connection)
-  return [words?.[1]?.replace(/\\(.)/g, '$1'), words?.[2], url?.[1], url?.[1] === undefined ? undefined : decoded(url[1])].filter(
+  return [words?.[1]?.replace(/\\(.)/g, '$1'), words?.[2], url?.[1], url?.[1] === undefined ? undefined : tryDecodeUri(url[1])].filter(
     (word) => word !== undefined,
   )
 }
 
-function decoded(text: string): string | undefined {
+function tryDecodeUri(text: string): string | undefined {
   try {
     return decodeURIComponent(text)
   } catch {

@@ -5,20 +5,20 @@
  * payload with a new header.
  */
 import { createCipheriv, createDecipheriv, createHmac, hkdfSync, timingSafeEqual } from 'node:crypto'
-import type { Reader } from '../storage/store.ts'
+import type { StoreReader } from '../storage/store.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { ephemeral, type Identity, recipientBytes } from './age-keys.ts'
+import { generateEphemeralKey, type AgeIdentity, decodeRecipient } from './age-keys.ts'
 
-const INTRO = 'age-encryption.org/v1\n'
-const FOR_X25519 = 'age-encryption.org/v1/X25519'
+const VERSION_LINE = 'age-encryption.org/v1\n'
+const X25519_HKDF_INFO = 'age-encryption.org/v1/X25519'
 const FILE_KEY_BYTES = 16
 /** Enough for several hundred recipients. A stream whose header has not ended by then is treated as having none. */
-const MAX_HEADER = 64 * 1024
+const MAX_HEADER_BYTES = 64 * 1024
 const NONCE = Buffer.alloc(12)
-const TAG = { authTagLength: 16 } as const
+const AEAD_OPTIONS = { authTagLength: 16 } as const
 
 /** Returns the length in bytes of the header at the start of `bytes`, or undefined if the header is incomplete. */
-export function headerLength(bytes: Buffer): number | undefined {
+export function findHeaderLength(bytes: Buffer): number | undefined {
   const last = bytes.indexOf('\n--- ')
   const end = last < 0 ? -1 : bytes.indexOf('\n', last + 1)
   return end < 0 ? undefined : end + 1
@@ -27,20 +27,20 @@ export function headerLength(bytes: Buffer): number | undefined {
 /** Consumes the header from a stream. `rest` has the extra bytes that were read. `header` is undefined if the stream is not an age file. */
 export async function takeHeader(chunks: AsyncIterator<Buffer>): Promise<{ header: Buffer | undefined; rest: Buffer }> {
   let taken = Buffer.alloc(0)
-  while (taken.length < MAX_HEADER) {
+  while (taken.length < MAX_HEADER_BYTES) {
     const { value, done } = await chunks.next()
     if (done) break
     taken = Buffer.concat([taken, value])
-    if (!beginsAsHeader(taken)) break
-    const length = headerLength(taken)
+    if (!startsWithVersionLine(taken)) break
+    const length = findHeaderLength(taken)
     if (length !== undefined) return { header: taken.subarray(0, length), rest: taken.subarray(length) }
   }
   return { header: undefined, rest: taken }
 }
 
-const beginsAsHeader = (bytes: Buffer): boolean => {
-  const length = Math.min(bytes.length, INTRO.length)
-  return bytes.subarray(0, length).equals(Buffer.from(INTRO.slice(0, length)))
+const startsWithVersionLine = (bytes: Buffer): boolean => {
+  const length = Math.min(bytes.length, VERSION_LINE.length)
+  return bytes.subarray(0, length).equals(Buffer.from(VERSION_LINE.slice(0, length)))
 }
 
 /**
@@ -48,7 +48,7 @@ const beginsAsHeader = (bytes: Buffer): boolean => {
  *
  * @throws INTEGRITY if the object is not an age file.
  */
-export async function readHeader(store: Reader, key: string): Promise<Buffer> {
+export async function readAgeHeader(store: StoreReader, key: string): Promise<Buffer> {
   const stream = await store.get(key)
   try {
     const { header } = await takeHeader(stream[Symbol.asyncIterator]())
@@ -64,12 +64,12 @@ export async function readHeader(store: Reader, key: string): Promise<Buffer> {
  *
  * @throws INTEGRITY if the header's MAC is wrong.
  */
-export function fileKeyOf(header: Buffer, identities: readonly Identity[], object: string): Buffer | undefined {
-  for (const { share, body } of stanzasOf(header)) {
+export function unwrapFileKey(header: Buffer, identities: readonly AgeIdentity[], object: string): Buffer | undefined {
+  for (const { share, body } of parseX25519Stanzas(header)) {
     for (const identity of identities) {
-      const fileKey = unwrapped(body, wrapKey(identity.agree(share), share, identity.recipient))
+      const fileKey = decryptStanza(body, deriveWrapKey(identity.agree(share), share, identity.recipient))
       if (!fileKey) continue
-      if (timingSafeEqual(macOf(fileKey, header.subarray(0, macAt(header))), writtenMac(header))) return fileKey
+      if (timingSafeEqual(computeHeaderMac(fileKey, header.subarray(0, findMacOffset(header))), parseHeaderMac(header))) return fileKey
       throw new HoldfastError('INTEGRITY', `the header of ${object} was changed: its authentication code is wrong`, { object })
     }
   }
@@ -81,16 +81,16 @@ export function fileKeyOf(header: Buffer, identities: readonly Identity[], objec
  *
  * @throws CONFIG_INVALID if a recipient is not an X25519 key.
  */
-export function headerFor(fileKey: Buffer, recipients: readonly string[]): Buffer {
+export function buildAgeHeader(fileKey: Buffer, recipients: readonly string[]): Buffer {
   const stanzas = recipients.map((recipient) => {
-    const bytes = recipientBytes(recipient)
-    const { share, agree } = ephemeral()
-    const cipher = createCipheriv('chacha20-poly1305', wrapKey(agree(bytes), share, bytes), NONCE, TAG)
+    const bytes = decodeRecipient(recipient)
+    const { share, agree } = generateEphemeralKey()
+    const cipher = createCipheriv('chacha20-poly1305', deriveWrapKey(agree(bytes), share, bytes), NONCE, AEAD_OPTIONS)
     const body = Buffer.concat([cipher.update(fileKey), cipher.final(), cipher.getAuthTag()])
-    return `-> X25519 ${base64(share)}\n${base64(body)}\n`
+    return `-> X25519 ${toUnpaddedBase64(share)}\n${toUnpaddedBase64(body)}\n`
   })
-  const signed = Buffer.from(`${INTRO}${stanzas.join('')}---`)
-  return Buffer.concat([signed, Buffer.from(` ${base64(macOf(fileKey, signed))}\n`)])
+  const signed = Buffer.from(`${VERSION_LINE}${stanzas.join('')}---`)
+  return Buffer.concat([signed, Buffer.from(` ${toUnpaddedBase64(computeHeaderMac(fileKey, signed))}\n`)])
 }
 
 interface Stanza {
@@ -99,13 +99,13 @@ interface Stanza {
 }
 
 /** Returns the X25519 stanzas of a header. Their bodies always fit on one line. */
-function stanzasOf(header: Buffer): Stanza[] {
+function parseX25519Stanzas(header: Buffer): Stanza[] {
   const found = header.toString('latin1').matchAll(/^-> X25519 ([A-Za-z0-9+/]{43})\n([A-Za-z0-9+/]{43})$/gm)
   return [...found].map(([, share = '', body = '']) => ({ share: Buffer.from(share, 'base64'), body: Buffer.from(body, 'base64') }))
 }
 
-function unwrapped(body: Buffer, key: Buffer): Buffer | undefined {
-  const decipher = createDecipheriv('chacha20-poly1305', key, NONCE, TAG)
+function decryptStanza(body: Buffer, key: Buffer): Buffer | undefined {
+  const decipher = createDecipheriv('chacha20-poly1305', key, NONCE, AEAD_OPTIONS)
   decipher.setAuthTag(body.subarray(FILE_KEY_BYTES))
   try {
     return Buffer.concat([decipher.update(body.subarray(0, FILE_KEY_BYTES)), decipher.final()])
@@ -115,26 +115,27 @@ function unwrapped(body: Buffer, key: Buffer): Buffer | undefined {
   }
 }
 
-const wrapKey = (shared: Buffer, share: Buffer, recipient: Buffer): Buffer => derived(shared, Buffer.concat([share, recipient]), FOR_X25519)
+const deriveWrapKey = (shared: Buffer, share: Buffer, recipient: Buffer): Buffer =>
+  deriveKey(shared, Buffer.concat([share, recipient]), X25519_HKDF_INFO)
 
-const macOf = (fileKey: Buffer, signed: Buffer): Buffer =>
-  createHmac('sha256', derived(fileKey, Buffer.alloc(0), 'header'))
+const computeHeaderMac = (fileKey: Buffer, signed: Buffer): Buffer =>
+  createHmac('sha256', deriveKey(fileKey, Buffer.alloc(0), 'header'))
     .update(signed)
     .digest()
 
 /** Returns the offset just after `---`, where the text covered by the MAC ends. */
-const macAt = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
+const findMacOffset = (header: Buffer): number => header.lastIndexOf('\n--- ') + '\n---'.length
 
 /** Returns the MAC in the header. A MAC of the wrong length is replaced by zeros, so that the comparison fails instead of throwing. */
-function writtenMac(header: Buffer): Buffer {
-  const mac = Buffer.from(header.subarray(macAt(header)).toString('latin1').trim(), 'base64')
+function parseHeaderMac(header: Buffer): Buffer {
+  const mac = Buffer.from(header.subarray(findMacOffset(header)).toString('latin1').trim(), 'base64')
   return mac.length === 32 ? mac : Buffer.alloc(32)
 }
 
-function derived(secret: Buffer, salt: Buffer, info: string): Buffer {
+function deriveKey(secret: Buffer, salt: Buffer, info: string): Buffer {
   return Buffer.from(hkdfSync('sha256', secret, salt, info, 32))
 }
 
-function base64(bytes: Buffer): string {
+function toUnpaddedBase64(bytes: Buffer): string {
   return bytes.toString('base64').replace(/=+$/, '')
 }

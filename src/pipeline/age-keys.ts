@@ -2,15 +2,15 @@
 import { createPrivateKey, createPublicKey, diffieHellman, generateKeyPairSync, type KeyObject } from 'node:crypto'
 import { bech32 } from '@scure/base'
 import { readKeyFile } from '../config/key-files.ts'
-import { shortRecipient } from '../core/age-recipients.ts'
+import { abbreviateRecipient } from '../core/age-recipients.ts'
 import { HoldfastError } from '../core/errors.ts'
 
 /** The DER prefixes of the 32 raw bytes of an X25519 key, in SubjectPublicKeyInfo and in PKCS#8. */
-const SPKI = Buffer.from('302a300506032b656e032100', 'hex')
-const PKCS8 = Buffer.from('302e020100300506032b656e04220420', 'hex')
+const SPKI_PREFIX = Buffer.from('302a300506032b656e032100', 'hex')
+const PKCS8_PREFIX = Buffer.from('302e020100300506032b656e04220420', 'hex')
 
 /** An X25519 private key of age (`AGE-SECRET-KEY-1…`). */
-export interface Identity {
+export interface AgeIdentity {
   /** The matching public key as raw bytes. */
   recipient: Buffer
   /** Computes the Diffie-Hellman shared secret with the other party's public key. */
@@ -22,10 +22,10 @@ export interface Identity {
  *
  * @throws CONFIG_INVALID for plugin recipients and other key types, which only the age program supports.
  */
-export function recipientBytes(recipient: string): Buffer {
-  const bytes = decoded(recipient, 'age')
+export function decodeRecipient(recipient: string): Buffer {
+  const bytes = decodeBech32Key(recipient, 'age')
   if (bytes) return bytes
-  const shown = shortRecipient(recipient)
+  const shown = abbreviateRecipient(recipient)
   throw new HoldfastError('CONFIG_INVALID', `Cannot rotate keys for ${shown}: existing backups can only be made readable for X25519 keys`, {
     object: shown,
     next: 'keep the old identity in encryption.identityFile, below the new one, for as long as you keep the older backups',
@@ -37,11 +37,11 @@ export function recipientBytes(recipient: string): Buffer {
  *
  * @throws KEY_MISSING if the file has none.
  */
-export async function identitiesIn(file: string): Promise<Identity[]> {
+export async function readAgeIdentities(file: string): Promise<AgeIdentity[]> {
   const lines = (await readKeyFile('identity', file)).split('\n').map((line) => line.trim())
   const found = lines.flatMap((line) => {
-    const secret = decoded(line.toLowerCase(), 'age-secret-key-')
-    return secret ? [identityOf(createPrivateKey({ key: Buffer.concat([PKCS8, secret]), format: 'der', type: 'pkcs8' }))] : []
+    const secret = decodeBech32Key(line.toLowerCase(), 'age-secret-key-')
+    return secret ? [createIdentity(createPrivateKey({ key: Buffer.concat([PKCS8_PREFIX, secret]), format: 'der', type: 'pkcs8' }))] : []
   })
   if (found.length > 0) return found
   throw new HoldfastError('KEY_MISSING', `Cannot rotate keys with ${file}: it has no unencrypted X25519 identity of age`, {
@@ -50,20 +50,20 @@ export async function identitiesIn(file: string): Promise<Identity[]> {
   })
 }
 
-export function ephemeral(): { share: Buffer; agree(recipient: Buffer): Buffer } {
+export function generateEphemeralKey(): { share: Buffer; agree(recipient: Buffer): Buffer } {
   const { privateKey } = generateKeyPairSync('x25519')
-  const { recipient, agree } = identityOf(privateKey)
+  const { recipient, agree } = createIdentity(privateKey)
   return { share: recipient, agree }
 }
 
-function identityOf(key: KeyObject): Identity {
-  const recipient = createPublicKey(key).export({ type: 'spki', format: 'der' }).subarray(SPKI.length)
-  const publicKey = (raw: Buffer) => createPublicKey({ key: Buffer.concat([SPKI, raw]), format: 'der', type: 'spki' })
+function createIdentity(key: KeyObject): AgeIdentity {
+  const recipient = createPublicKey(key).export({ type: 'spki', format: 'der' }).subarray(SPKI_PREFIX.length)
+  const publicKey = (raw: Buffer) => createPublicKey({ key: Buffer.concat([SPKI_PREFIX, raw]), format: 'der', type: 'spki' })
   // OpenSSL rejects low-order points, which would give a predictable secret.
   return { recipient, agree: (share) => diffieHellman({ privateKey: key, publicKey: publicKey(share) }) }
 }
 
-function decoded(text: string, prefix: string): Buffer | undefined {
+function decodeBech32Key(text: string, prefix: string): Buffer | undefined {
   const found = bech32.decodeUnsafe(text)
   if (!found || found.prefix !== prefix) return undefined
   const bytes = bech32.fromWordsUnsafe(found.words)

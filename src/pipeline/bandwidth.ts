@@ -3,7 +3,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { allowSilence } from '../process/watchdog.ts'
 
 /** A limit on bytes per second that several uploads share. */
-export interface Bandwidth {
+export interface BandwidthLimiter {
   /** Resolves when the bytes may be sent. */
   take(bytes: number, signal?: AbortSignal): Promise<void>
 }
@@ -14,15 +14,18 @@ export interface Bandwidth {
  * @param limit - Bytes per second. A function is evaluated for every request and may return undefined for no limit.
  * @param now - A clock in milliseconds.
  */
-export function createBandwidth(limit: number | (() => number | undefined), now: () => number = () => performance.now()): Bandwidth {
+export function createBandwidthLimiter(
+  limit: number | (() => number | undefined),
+  now: () => number = () => performance.now(),
+): BandwidthLimiter {
   const limitNow = typeof limit === 'number' ? () => limit : limit
-  let free = 0
+  let nextFreeAt = 0
   return {
     async take(bytes, signal) {
       const bytesPerSecond = limitNow()
       if (bytesPerSecond === undefined) return
-      const start = Math.max(free, now())
-      free = start + (bytes / bytesPerSecond) * 1000
+      const start = Math.max(nextFreeAt, now())
+      nextFreeAt = start + (bytes / bytesPerSecond) * 1000
       const wait = start - now()
       if (wait > 0) await allowSilence(delay(wait, undefined, signal ? { signal } : {}))
     },

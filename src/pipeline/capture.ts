@@ -8,7 +8,7 @@ import { startChain } from '../process/chain.ts'
 import type { Command } from '../process/command.ts'
 import type { Store } from '../storage/store.ts'
 import { progressWatchdog } from '../process/watchdog.ts'
-import type { Bandwidth } from './bandwidth.ts'
+import type { BandwidthLimiter } from './bandwidth.ts'
 import { uploadStream } from './upload.ts'
 
 export interface SinkOptions {
@@ -23,26 +23,26 @@ export interface SinkOptions {
   signal?: AbortSignal
   onProgress?(progress: Progress): void
   /** Shared by all uploads to this repository. */
-  bandwidth?: Bandwidth
+  bandwidth?: BandwidthLimiter
   /** Overrides the size of the first upload part, in bytes. */
   firstPartBytes?: number
 }
 
-type Part = Pick<Artifact, 'part' | 'role' | 'required'>
-type Stored = Part & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
+type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
+type StoreRequest = PartDescription & { stages: Command[]; stdin?: Readable; file?: string; onSaid?(text: string): void }
 
 /**
  * Creates a sink that compresses, encrypts and uploads each part below `options.prefix`. A part becomes visible only if all of its programs
  * succeed.
  */
-export function createSink(options: SinkOptions): ArtifactSink {
+export function createArtifactSink(options: SinkOptions): ArtifactSink {
   const encryption = options.recipients.length > 0 ? 'age' : 'none'
   const suffix = `${options.attempt > 1 ? `.${options.attempt}` : ''}.zst${encryption === 'age' ? '.age' : ''}`
 
-  async function store({ part, role, required, stages, stdin, file, onSaid }: Stored): Promise<Artifact> {
+  async function store({ part, role, required, stages, stdin, file, onSaid }: StoreRequest): Promise<Artifact> {
     const key = `${options.prefix}${part}${suffix}`
     const signal = options.signal ? { signal: options.signal } : {}
-    const chain = startChain([...stages, ...packing(options, file)], { ...signal, ...(stdin && { stdin }) })
+    const chain = startChain([...stages, ...buildEncodeCommands(options, file)], { ...signal, ...(stdin && { stdin }) })
     try {
       // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
       const stored = await uploadStream(options.store, key, chain.stdout, {
@@ -74,8 +74,8 @@ export function createSink(options: SinkOptions): ArtifactSink {
     store,
     storeFile: (part) => store({ ...part, stages: [] }),
     async storeStream({ stream, ...part }) {
-      const content: Content = { bytes: 0, hasher: new Blake3Hasher() }
-      const stdin = Readable.from(counted(stream, content), { objectMode: false })
+      const content: ContentStats = { bytes: 0, hasher: new Blake3Hasher() }
+      const stdin = Readable.from(measureContent(stream, content), { objectMode: false })
       const artifact = await store({ ...part, stages: [], stdin }).catch((error: unknown) => {
         // If the input stream failed, its error is the root cause of the programs' errors.
         throw content.broken instanceof HoldfastError ? content.broken : error
@@ -89,14 +89,14 @@ export function createSink(options: SinkOptions): ArtifactSink {
   }
 }
 
-interface Content {
+interface ContentStats {
   bytes: number
   hasher: Blake3Hasher
   /** The error that ended the input stream early. */
   broken?: unknown
 }
 
-async function* counted(stream: Readable, content: Content): AsyncGenerator<Buffer> {
+async function* measureContent(stream: Readable, content: ContentStats): AsyncGenerator<Buffer> {
   const watchdog = progressWatchdog()
   try {
     for await (const chunk of stream as AsyncIterable<Buffer>) {
@@ -112,7 +112,7 @@ async function* counted(stream: Readable, content: Content): AsyncGenerator<Buff
 }
 
 /** Returns the zstd and age commands. zstd reads `file` if given, and otherwise its standard input. It adds frame checksums by default. */
-function packing({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
+function buildEncodeCommands({ recipients, compressionLevel = 3 }: SinkOptions, file?: string): Command[] {
   const zstd: Command = { program: 'zstd', args: ['-q', `-${compressionLevel}`, '-T1', '-c', ...(file ? ['-f', '--', file] : [])] }
   const age: Command = { program: 'age', args: ['-e', ...recipients.flatMap((recipient) => ['-r', recipient])] }
   return [zstd, ...(recipients.length > 0 ? [age] : [])]

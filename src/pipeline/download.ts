@@ -4,7 +4,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import type { Artifact } from '../core/records.ts'
-import type { Reader } from '../storage/store.ts'
+import type { StoreReader } from '../storage/store.ts'
 
 export interface DownloadOptions {
   signal?: AbortSignal
@@ -13,7 +13,7 @@ export interface DownloadOptions {
   onBytes?(bytes: number): void
 }
 
-export interface Download {
+export interface ArtifactDownload {
   stream: Readable
   /** Returns the integrity error, once the download has detected one. */
   problem(): HoldfastError | undefined
@@ -24,27 +24,27 @@ export interface Download {
  *
  * @throws INTEGRITY if the object is missing or differs.
  */
-export async function requireStored(store: Reader, artifact: Artifact): Promise<void> {
+export async function requireStoredObject(store: StoreReader, artifact: Artifact): Promise<void> {
   const info = await store.head(artifact.key)
-  if (!info) throw damaged(artifact, `${artifact.key} is missing from the repository`)
+  if (!info) throw damagedArtifactError(artifact, `${artifact.key} is missing from the repository`)
   if (info.size !== artifact.storedBytes)
-    throw damaged(artifact, `${artifact.key} has ${info.size} bytes, but its manifest says ${artifact.storedBytes}`)
+    throw damagedArtifactError(artifact, `${artifact.key} has ${info.size} bytes, but its manifest says ${artifact.storedBytes}`)
   const expected = artifact.storeChecksum?.value
   if (expected && info.crc32 && info.crc32 !== expected)
-    throw damaged(artifact, `${artifact.key} has the checksum ${info.crc32}, but its manifest says ${expected}`)
+    throw damagedArtifactError(artifact, `${artifact.key} has the checksum ${info.crc32}, but its manifest says ${expected}`)
 }
 
 /**
  * Streams the stored bytes of an artifact. The last chunk is withheld until the size and BLAKE3 digest match; otherwise the stream fails
  * with INTEGRITY.
  */
-export function download(store: Reader, artifact: Artifact, options: DownloadOptions = {}): Download {
+export function downloadArtifact(store: StoreReader, artifact: Artifact, options: DownloadOptions = {}): ArtifactDownload {
   let problem: HoldfastError | undefined
   async function* verified(): AsyncGenerator<Buffer> {
     const hasher = new Blake3Hasher()
     let size = 0
     let held: Buffer | undefined
-    for await (const chunk of resumed(store, artifact, options)) {
+    for await (const chunk of readWithResume(store, artifact, options)) {
       hasher.update(chunk)
       size += chunk.length
       options.onBytes?.(size)
@@ -53,9 +53,9 @@ export function download(store: Reader, artifact: Artifact, options: DownloadOpt
     }
     const digest = hasher.digest('hex')
     if (size !== artifact.storedBytes)
-      problem = damaged(artifact, `${artifact.key} has ${size} bytes, but its manifest says ${artifact.storedBytes}`)
+      problem = damagedArtifactError(artifact, `${artifact.key} has ${size} bytes, but its manifest says ${artifact.storedBytes}`)
     else if (digest !== artifact.blake3)
-      problem = damaged(artifact, `${artifact.key} has the BLAKE3 ${digest}, but its manifest says ${artifact.blake3}`)
+      problem = damagedArtifactError(artifact, `${artifact.key} has the BLAKE3 ${digest}, but its manifest says ${artifact.blake3}`)
     if (problem) throw problem
     if (held) yield held
   }
@@ -66,7 +66,7 @@ export function download(store: Reader, artifact: Artifact, options: DownloadOpt
 }
 
 /** Yields the object's bytes and resumes from the current offset after a retryable error. */
-async function* resumed(store: Reader, artifact: Artifact, { signal, resumes = 8 }: DownloadOptions): AsyncGenerator<Buffer> {
+async function* readWithResume(store: StoreReader, artifact: Artifact, { signal, resumes = 8 }: DownloadOptions): AsyncGenerator<Buffer> {
   let at = 0
   for (let broken = 0; ; ) {
     try {
@@ -93,6 +93,6 @@ async function* resumed(store: Reader, artifact: Artifact, { signal, resumes = 8
   }
 }
 
-function damaged(artifact: Artifact, message: string): HoldfastError {
+function damagedArtifactError(artifact: Artifact, message: string): HoldfastError {
   return new HoldfastError('INTEGRITY', message, { object: artifact.key, details: { isDamaged: true } })
 }

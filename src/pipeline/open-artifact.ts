@@ -1,12 +1,12 @@
 /** Whether somebody here can still decrypt an artifact: a look that stays short however large it is. */
 import type { Artifact } from '../core/records.ts'
-import { createSource, type SourceOptions } from './read.ts'
-import { readBack } from './read-back.ts'
+import { createArtifactSource, type ArtifactSourceOptions } from './read.ts'
+import { readAndDiscardArtifact } from './read-back.ts'
 
 /** Artifacts up to this size can be read completely within seconds. */
-const SMALL = 64 * 1024 * 1024
+const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
 
-export interface OpenOptions extends SourceOptions {
+export interface DecryptionCheckOptions extends ArtifactSourceOptions {
   /** Artifacts up to this stored size are read completely; 64 MiB by default. */
   wholeUpTo?: number
 }
@@ -17,13 +17,16 @@ export interface OpenOptions extends SourceOptions {
  * @returns How much of the artifact was read.
  * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.
  */
-export async function openArtifact(artifact: Artifact, { wholeUpTo = SMALL, ...options }: OpenOptions): Promise<'whole' | 'beginning'> {
+export async function checkDecryptable(
+  artifact: Artifact,
+  { wholeUpTo = DEFAULT_FULL_READ_BYTES, ...options }: DecryptionCheckOptions,
+): Promise<'whole' | 'beginning'> {
   if (artifact.storedBytes <= wholeUpTo) {
-    await readBack(options.store, artifact, options)
+    await readAndDiscardArtifact(options.store, artifact, options)
     return 'whole'
   }
   // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
-  const stream = await createSource(options).read(artifact)
+  const stream = await createArtifactSource(options).read(artifact)
   for await (const _ of stream) break
   return 'beginning'
 }

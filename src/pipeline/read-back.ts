@@ -1,8 +1,8 @@
 /** Reads a stored artifact whole, as a restore would, into nothing: what a proof of depth `read` rests on. */
 import type { Artifact } from '../core/records.ts'
-import { feedInto, type SourceOptions } from './read.ts'
+import { pipeToCommands, type ArtifactSourceOptions } from './read.ts'
 
-export interface ReadBack {
+export interface ArtifactSizes {
   storedBytes: number
   plainBytes: number
 }
@@ -13,11 +13,11 @@ export interface ReadBack {
  * @returns The stored and uncompressed sizes in bytes.
  * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
  */
-export async function readBack(
-  store: SourceOptions['store'],
+export async function readAndDiscardArtifact(
+  store: ArtifactSourceOptions['store'],
   artifact: Artifact,
-  options: Omit<SourceOptions, 'store'>,
-): Promise<ReadBack> {
-  const printed = await feedInto({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
+  options: Omit<ArtifactSourceOptions, 'store'>,
+): Promise<ArtifactSizes> {
+  const printed = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
   return { storedBytes: artifact.storedBytes, plainBytes: Number(printed) }
 }

@@ -7,17 +7,17 @@ import type { Artifact } from '../core/records.ts'
 import type { ArtifactSource } from '../drivers/driver.ts'
 import { type Chain, startChain } from '../process/chain.ts'
 import type { Command } from '../process/command.ts'
-import type { Reader } from '../storage/store.ts'
-import { type Download, download, requireStored } from './download.ts'
-import { type HeadersOf, underOpeningHeader, WRONG_KEY } from './under-header.ts'
+import type { StoreReader } from '../storage/store.ts'
+import { type ArtifactDownload, downloadArtifact, requireStoredObject } from './download.ts'
+import { type RotatedHeaderLookup, substituteDecryptableHeader, WRONG_KEY_PATTERN } from './under-header.ts'
 
 /** The store and decryption settings for reading artifacts. */
-export interface SourceOptions {
-  store: Reader
+export interface ArtifactSourceOptions {
+  store: StoreReader
   /** Path of the age identity file. Required for encrypted artifacts. */
   identityFile?: string | undefined
   /** Finds headers added by key rotation. Without it, only the original recipients can decrypt. */
-  headersOf?: HeadersOf | undefined
+  headersOf?: RotatedHeaderLookup | undefined
   signal?: AbortSignal
   onBytes?(bytes: number): void
   /** Maximum number of times that an interrupted download is resumed; 8 by default. */
@@ -28,49 +28,49 @@ export interface SourceOptions {
  * Creates a source that passes the plaintext of an artifact to a command, a file or a stream. Its methods throw INTEGRITY, KEY_WRONG,
  * KEY_MISSING or a store error.
  */
-export function createSource(options: SourceOptions): ArtifactSource {
+export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSource {
   return {
     async feed(artifact, into) {
-      await feedInto(options, artifact, [into])
+      await pipeToCommands(options, artifact, [into])
     },
     async toFile(artifact, path) {
       // Write to a temporary name, so that `path` never contains a partial file.
       const partial = `${path}.partial`
       try {
-        await feedInto(options, artifact, [{ program: 'dd', args: [`of=${partial}`, 'bs=1M', 'iflag=fullblock', 'status=none'] }])
+        await pipeToCommands(options, artifact, [{ program: 'dd', args: [`of=${partial}`, 'bs=1M', 'iflag=fullblock', 'status=none'] }])
         await rename(partial, path)
       } finally {
         await rm(partial, { force: true })
       }
     },
     async read(artifact) {
-      const opened = await open(options, artifact, [])
-      return Readable.from(plain(options, artifact, opened), { objectMode: false })
+      const opened = await startReadPipeline(options, artifact, [])
+      return Readable.from(readPipelineOutput(options, artifact, opened), { objectMode: false })
     },
   }
 }
 
 /** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
-export async function feedInto(options: SourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
-  const opened = await open(options, artifact, into)
+export async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
+  const opened = await startReadPipeline(options, artifact, into)
   const printed: Buffer[] = []
-  for await (const chunk of plain(options, artifact, opened)) if (printed.length < 64) printed.push(chunk)
+  for await (const chunk of readPipelineOutput(options, artifact, opened)) if (printed.length < 64) printed.push(chunk)
   return Buffer.concat(printed).toString('utf8')
 }
 
-interface Opened {
-  source: Download
+interface ReadPipeline {
+  source: ArtifactDownload
   chain: Chain | undefined
 }
 
-async function open(options: SourceOptions, artifact: Artifact, into: Command[]): Promise<Opened> {
-  const stages = [...(await unpacking(options, artifact)), ...into]
-  await requireStored(options.store, artifact)
+async function startReadPipeline(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<ReadPipeline> {
+  const stages = [...(await buildDecodeCommands(options, artifact)), ...into]
+  await requireStoredObject(options.store, artifact)
   const signal = options.signal ? { signal: options.signal } : {}
-  const source = download(options.store, artifact, options)
+  const source = downloadArtifact(options.store, artifact, options)
   if (stages.length === 0) return { source, chain: undefined }
   try {
-    return { source, chain: startChain(stages, { stdin: await encrypted(options, artifact, source.stream), ...signal }) }
+    return { source, chain: startChain(stages, { stdin: await prepareAgeInput(options, artifact, source.stream), ...signal }) }
   } catch (error) {
     source.stream.destroy()
     throw error
@@ -78,24 +78,32 @@ async function open(options: SourceOptions, artifact: Artifact, into: Command[])
 }
 
 /** Returns the input for age, with a rotated header substituted if the identity needs it. */
-async function encrypted({ identityFile, headersOf, signal }: SourceOptions, artifact: Artifact, stream: Readable): Promise<Readable> {
+async function prepareAgeInput(
+  { identityFile, headersOf, signal }: ArtifactSourceOptions,
+  artifact: Artifact,
+  stream: Readable,
+): Promise<Readable> {
   if (artifact.encryption === 'none' || !identityFile || !headersOf) return stream
-  return underOpeningHeader(stream, await headersOf(artifact), { identityFile, ...(signal && { signal }) })
+  return substituteDecryptableHeader(stream, await headersOf(artifact), { identityFile, ...(signal && { signal }) })
 }
 
-async function* plain(options: SourceOptions, artifact: Artifact, { source, chain }: Opened): AsyncGenerator<Buffer> {
+async function* readPipelineOutput(
+  options: ArtifactSourceOptions,
+  artifact: Artifact,
+  { source, chain }: ReadPipeline,
+): AsyncGenerator<Buffer> {
   try {
     yield* (chain?.stdout ?? source.stream) as AsyncIterable<Buffer>
     await chain?.done
   } catch (error) {
-    throw await explained(options, artifact, source, error)
+    throw await diagnoseFailure(options, artifact, source, error)
   } finally {
     source.stream.destroy()
     await chain?.stop()
   }
 }
 
-async function unpacking({ identityFile }: SourceOptions, artifact: Artifact): Promise<Command[]> {
+async function buildDecodeCommands({ identityFile }: ArtifactSourceOptions, artifact: Artifact): Promise<Command[]> {
   const zstd: Command[] = artifact.compression === 'zstd' ? [{ program: 'zstd', args: ['-q', '-d', '-c'] }] : []
   if (artifact.encryption === 'none') return zstd
   if (!identityFile)
@@ -110,22 +118,27 @@ async function unpacking({ identityFile }: SourceOptions, artifact: Artifact): P
 }
 
 /** Diagnosing a failure takes a second download, so it is done only for artifacts up to this size. */
-const SOON_READ = 256 * 1024 * 1024
+const MAX_RECHECK_BYTES = 256 * 1024 * 1024
 
 /**
  * Returns the root cause of a pipeline failure. Checks for corruption first, because corruption can also appear as a wrong key or a bad
  * dump.
  */
-async function explained(options: SourceOptions, artifact: Artifact, source: Download, error: unknown): Promise<unknown> {
+async function diagnoseFailure(
+  options: ArtifactSourceOptions,
+  artifact: Artifact,
+  source: ArtifactDownload,
+  error: unknown,
+): Promise<unknown> {
   if (source.problem()) return source.problem()
   if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
   if (error.cause instanceof HoldfastError) return error.cause
-  const damage = artifact.storedBytes <= SOON_READ ? await damageOf(options, artifact) : undefined
-  return damage ?? fromPrograms(artifact, error)
+  const damage = artifact.storedBytes <= MAX_RECHECK_BYTES ? await findCorruption(options, artifact) : undefined
+  return damage ?? classifyStageErrors(artifact, error)
 }
 
-async function damageOf(options: SourceOptions, artifact: Artifact): Promise<unknown> {
-  const again = download(options.store, artifact, options.signal ? { signal: options.signal } : {})
+async function findCorruption(options: ArtifactSourceOptions, artifact: Artifact): Promise<unknown> {
+  const again = downloadArtifact(options.store, artifact, options.signal ? { signal: options.signal } : {})
   try {
     for await (const chunk of again.stream) void chunk
     return undefined
@@ -134,14 +147,14 @@ async function damageOf(options: SourceOptions, artifact: Artifact): Promise<unk
   }
 }
 
-interface StageEnd {
+interface StageExit {
   command: string
   ended: string
   stderr: string
 }
 
 /** The error of a program whose downstream process has exited. The processes are connected by sockets, hence "connection reset". */
-const CUT_OFF = /broken pipe|connection reset/i
+const BROKEN_PIPE = /broken pipe|connection reset/i
 /** age prints this error only after the identity has decrypted the header, so it indicates corruption. */
 const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
 
@@ -149,32 +162,33 @@ const DAMAGED_PAYLOAD = /failed to decrypt and authenticate payload/
  * Maps the output of age, zstd and dd to an error code. Inspects all stages, because one failure makes its neighbors fail too, in arbitrary
  * order.
  */
-function fromPrograms(artifact: Artifact, error: HoldfastError): HoldfastError {
-  const stages = (error.details['stages'] ?? []) as StageEnd[]
-  const said = stages.map(({ stderr }) => stderr).join('\n')
+function classifyStageErrors(artifact: Artifact, error: HoldfastError): HoldfastError {
+  const stages = (error.details['stages'] ?? []) as StageExit[]
+  const allStderr = stages.map(({ stderr }) => stderr).join('\n')
   const about = { object: artifact.key, cause: error }
-  if (WRONG_KEY.test(said)) return new HoldfastError('KEY_WRONG', `Cannot decrypt ${artifact.key} with this age identity`, about)
-  if (/No space left on device/.test(said))
+  if (WRONG_KEY_PATTERN.test(allStderr))
+    return new HoldfastError('KEY_WRONG', `Cannot decrypt ${artifact.key} with this age identity`, about)
+  if (/No space left on device/.test(allStderr))
     return new HoldfastError('SPACE_SHORT', `the disk is full: ${artifact.key} could not be written`, about)
-  const unpacking = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
+  const decodeStages = stages.filter(({ command }) => /^(age|zstd) -/.test(command))
   // A process that was killed from outside does not indicate corruption.
-  if (unpacking.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
-  const broken = unpacking.find(failedItself)
+  if (decodeStages.some(({ ended }) => /was ended by (?!SIGPIPE|SIGTERM)/.test(ended))) return error
+  const broken = decodeStages.find(isPrimaryFailure)
   return broken
     ? new HoldfastError('INTEGRITY', `Cannot decrypt or unpack ${artifact.key}: ${broken.stderr}`, {
         ...about,
         details: { isDamaged: DAMAGED_PAYLOAD.test(broken.stderr) },
       })
-    : blameConsumer(stages, error)
+    : attributeToFailedStage(stages, error)
 }
 
-function failedItself({ ended, stderr }: StageEnd): boolean {
-  return /^exited with [1-9]/.test(ended) && !CUT_OFF.test(stderr)
+function isPrimaryFailure({ ended, stderr }: StageExit): boolean {
+  return /^exited with [1-9]/.test(ended) && !BROKEN_PIPE.test(stderr)
 }
 
 /** Returns an error for the last stage that failed for a reason other than a broken pipe. */
-function blameConsumer(stages: StageEnd[], error: HoldfastError): HoldfastError {
-  const culprit = stages.findLast(failedItself)
+function attributeToFailedStage(stages: StageExit[], error: HoldfastError): HoldfastError {
+  const culprit = stages.findLast(isPrimaryFailure)
   if (!culprit) return error
   const { command, ended, stderr } = culprit
   return new HoldfastError('PROCESS_FAILED', `${command} ${ended}${stderr ? `: ${stderr}` : ''}`, {

@@ -8,7 +8,7 @@ const SAMPLE = 'ten bytes.'
  *
  * @throws PROCESS_FAILED with the message from age if either step fails.
  */
-export async function tryKeys(recipients: readonly string[], identityFile?: string): Promise<void> {
+export async function checkAgeKeys(recipients: readonly string[], identityFile?: string): Promise<void> {
   const args = ['-e', '-a', ...recipients.flatMap((recipient) => ['-r', recipient])]
   const { stdout } = await run({ program: 'age', args, stdin: SAMPLE })
   if (identityFile !== undefined) await run({ program: 'age', args: ['-d', '-i', identityFile], stdin: stdout })

@@ -3,20 +3,20 @@ import type { Readable } from 'node:stream'
 import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../core/errors.ts'
-import type { Store, Upload } from '../storage/store.ts'
-import type { Bandwidth } from './bandwidth.ts'
-import { partBytes, partsInFlight } from './parts.ts'
+import type { Store, MultipartUpload } from '../storage/store.ts'
+import type { BandwidthLimiter } from './bandwidth.ts'
+import { getPartSize, getPartConcurrency } from './parts.ts'
 
 export interface UploadOptions {
   signal?: AbortSignal
-  bandwidth?: Bandwidth | undefined
+  bandwidth?: BandwidthLimiter | undefined
   /** Called with the running totals after each part is stored. */
   onStored?(stored: { bytes: number; parts: number }): void
   /** Size of the first part in bytes; 8 MiB by default. */
   firstPartBytes?: number
 }
 
-export interface Stored {
+export interface UploadResult {
   size: number
   blake3: string
   crc32: string
@@ -30,20 +30,20 @@ export interface Stored {
  * @returns The size in bytes, the BLAKE3 digest in hex, the CRC32 in base64, and the store's own CRC32 if it keeps one.
  * @throws STORE_CONFLICT if an object already exists at the key.
  */
-export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}): Promise<Stored> {
-  const sender = createSender(store, key, options)
+export async function uploadStream(store: Store, key: string, stream: Readable, options: UploadOptions = {}): Promise<UploadResult> {
+  const sender = createPartUploader(store, key, options)
   const hasher = new Blake3Hasher()
-  let running = 0
+  let runningCrc = 0
   let size = 0
   try {
     for await (const chunk of stream as AsyncIterable<Buffer>) {
       options.signal?.throwIfAborted()
       hasher.update(chunk)
-      running = crc32(chunk, running)
+      runningCrc = crc32(chunk, runningCrc)
       size += chunk.length
       await sender.write(chunk)
     }
-    const whole = { size, crc32: base64Of(running) }
+    const whole = { size, crc32: crcToBase64(runningCrc) }
     const storeCrc32 = await sender.finish(whole)
     return { ...whole, blake3: hasher.digest('hex'), storeCrc32 }
   } catch (error) {
@@ -55,25 +55,25 @@ export async function uploadStream(store: Store, key: string, stream: Readable, 
   }
 }
 
-interface Sender {
+interface PartUploader {
   write(chunk: Buffer): Promise<void>
   finish(whole: { size: number; crc32: string }): Promise<string | undefined>
   abort(): Promise<void>
 }
 
-function createSender(store: Store, key: string, options: UploadOptions): Sender {
+function createPartUploader(store: Store, key: string, options: UploadOptions): PartUploader {
   const failed = new AbortController()
   const signal = options.signal ? AbortSignal.any([options.signal, failed.signal]) : failed.signal
   const inFlight = new Set<Promise<void>>()
   const spare: Buffer[] = []
   const stored = { bytes: 0, parts: 0 }
-  let upload: Upload | undefined
+  let upload: MultipartUpload | undefined
   let failure: unknown
   let number = 1
   let filled = 0
   let buffer: Buffer | undefined
 
-  const sizeOf = (part: number) => partBytes(part, store.minPartBytes, options.firstPartBytes)
+  const sizeOf = (part: number) => getPartSize(part, store.minPartBytes, options.firstPartBytes)
 
   // Allocate outside Node's buffer pool and reuse the buffers, because the garbage collector frees them too slowly.
   const bufferFor = (part: number): Buffer => {
@@ -99,7 +99,7 @@ function createSender(store: Store, key: string, options: UploadOptions): Sender
   const flush = async (): Promise<void> => {
     if (!buffer) return
     upload ??= await store.startUpload(key)
-    while (inFlight.size >= partsInFlight(buffer.length)) await Promise.race(inFlight)
+    while (inFlight.size >= getPartConcurrency(buffer.length)) await Promise.race(inFlight)
     if (failure) throw failure
     const sending: Promise<void> = send(number, buffer, filled).finally(() => inFlight.delete(sending))
     inFlight.add(sending)
@@ -123,7 +123,7 @@ function createSender(store: Store, key: string, options: UploadOptions): Sender
     },
 
     async finish(whole) {
-      if (!upload) return putWhole(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
+      if (!upload) return putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
       await flush()
       await Promise.all(inFlight)
       if (failure) throw failure
@@ -139,7 +139,7 @@ function createSender(store: Store, key: string, options: UploadOptions): Sender
   }
 }
 
-async function putWhole(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<string | undefined> {
+async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<string | undefined> {
   await options.bandwidth?.take(body.length, options.signal)
   options.signal?.throwIfAborted()
   if ((await store.put(key, body, { ifAbsent: true })) === 'exists') {
@@ -149,7 +149,7 @@ async function putWhole(store: Store, key: string, body: Buffer, options: Upload
   return (await store.head(key))?.crc32
 }
 
-function base64Of(crc: number): string {
+function crcToBase64(crc: number): string {
   const bytes = Buffer.alloc(4)
   bytes.writeUInt32BE(crc >>> 0)
   return bytes.toString('base64')

@@ -3,19 +3,19 @@ import type { PassThrough, Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { describe } from './command.ts'
-import { cancelled, howItEnded, processFailed, tailOf } from './failure.ts'
-import type { Exit, Launched } from './launch.ts'
-import { drained, type Output } from './output.ts'
+import { describeCommand } from './command.ts'
+import { cancelledError, describeExit, processFailedError, formatStderrTail } from './failure.ts'
+import type { Exit, LaunchedProgram } from './launch.ts'
+import { drainStreams, type CapturedOutput } from './output.ts'
 
-export interface Stage extends Launched {
-  stderr: Output
+export interface Stage extends LaunchedProgram {
+  stderr: CapturedOutput
   ended?: { exit: Exit; at: number }
   /** True if the program was still running when the chain was stopped. Its exit status is then not the cause of the failure. */
   stopped?: boolean
 }
 
-export interface Watched {
+export interface SupervisedChain {
   stages: Stage[]
   /** The whole pipeline as one line, for messages. */
   whole: string
@@ -30,19 +30,22 @@ export interface Watched {
 const SAME_CAUSE_MS = 500
 
 /** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
-export async function superviseChain(chain: Watched): Promise<void> {
+export async function superviseChain(chain: SupervisedChain): Promise<void> {
   const { stages, stdout, signal } = chain
   let abort = () => {}
   const aborted = new Promise<never>((_, reject) => {
-    abort = () => reject(cancelled(chain.whole, signal))
+    abort = () => reject(cancelledError(chain.whole, signal))
   })
   signal?.addEventListener('abort', abort, { once: true })
   try {
-    await Promise.race([aborted, Promise.all([feed(chain), forward(chain), ...stages.map((stage) => exitedWell(stage, chain))])])
-    await drained(...stages.map(({ child }) => child.stderr))
+    await Promise.race([
+      aborted,
+      Promise.all([pipeInput(chain), pipeOutput(chain), ...stages.map((stage) => requireSuccessfulExit(stage, chain))]),
+    ])
+    await drainStreams(...stages.map(({ child }) => child.stderr))
     stdout.end()
   } catch (error) {
-    const failure = await endBadly(chain, error)
+    const failure = await stopAndDiagnose(chain, error)
     stdout.destroy(failure)
     throw failure
   } finally {
@@ -50,31 +53,31 @@ export async function superviseChain(chain: Watched): Promise<void> {
   }
 }
 
-async function exitedWell(stage: Stage, { accept = [0] }: Watched): Promise<void> {
+async function requireSuccessfulExit(stage: Stage, { accept = [0] }: SupervisedChain): Promise<void> {
   const { code } = await stage.exited
-  if (code === null || !accept.includes(code)) throw new StageEnded()
+  if (code === null || !accept.includes(code)) throw new StageFailed()
 }
 
 /** Signals that a program failed. The root cause is determined after all programs have exited. */
-class StageEnded extends Error {}
+class StageFailed extends Error {}
 
-async function endBadly(chain: Watched, error: unknown): Promise<Error> {
+async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<Error> {
   const { stages } = chain
-  if (error instanceof StageEnded || error instanceof InputRefused) await othersEnd(stages)
+  if (error instanceof StageFailed || error instanceof InputRefused) await waitForOtherStages(stages)
   for (const stage of stages) stage.stopped = stage.ended === undefined
   await chain.stop()
   stages.at(-1)?.child.stdout?.destroy()
   await Promise.all(stages.map((stage) => stage.exited))
-  await drained(...stages.map(({ child }) => child.stderr))
-  if (error instanceof StageEnded) return blame(stages)
-  if (error instanceof InputRefused) return failed(stages).length > 0 ? blame(stages) : error.asFailure(stages)
+  await drainStreams(...stages.map(({ child }) => child.stderr))
+  if (error instanceof StageFailed) return findRootCause(stages)
+  if (error instanceof InputRefused) return listFailedStages(stages).length > 0 ? findRootCause(stages) : error.asFailure(stages)
   return error as Error
 }
 
-async function othersEnd(stages: Stage[]): Promise<void> {
+async function waitForOtherStages(stages: Stage[]): Promise<void> {
   const waiting = new AbortController()
-  const patience = delay(SAME_CAUSE_MS, undefined, { signal: waiting.signal }).catch(() => {})
-  await Promise.race([patience, Promise.all(stages.map((stage) => stage.exited))])
+  const timeout = delay(SAME_CAUSE_MS, undefined, { signal: waiting.signal }).catch(() => {})
+  await Promise.race([timeout, Promise.all(stages.map((stage) => stage.exited))])
   waiting.abort()
 }
 
@@ -83,21 +86,21 @@ async function othersEnd(stages: Stage[]): Promise<void> {
  * Exit order is unreliable: a program may close its output before it exits, so that the next one fails earlier. The first failed program in
  * pipeline order with output on stderr is therefore preferred.
  */
-function blame(stages: Stage[]): HoldfastError {
-  const inOrder = failed(stages).sort((a, b) => a.ended.at - b.ended.at)
-  const alone = failed(stages).filter((stage) => !lostItsReader(stage))
+function findRootCause(stages: Stage[]): HoldfastError {
+  const inOrder = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)
+  const alone = listFailedStages(stages).filter((stage) => !hasBrokenPipe(stage))
   const culprit = alone.find(({ stderr }) => stderr.text().trim() !== '') ?? inOrder.find((stage) => alone.includes(stage)) ?? inOrder[0]
   if (!culprit) throw new Error('a chain without a failed stage has nobody to blame')
   const all = stages.map((stage) => ({
-    command: describe(stage.command),
-    ended: howItEnded(exitOf(stage)),
-    stderr: tailOf(stage.stderr.text(), stage.command),
+    command: describeCommand(stage.command),
+    ended: describeExit(exitOf(stage)),
+    stderr: formatStderrTail(stage.stderr.text(), stage.command),
   }))
-  return processFailed({ command: culprit.command, exit: culprit.ended.exit, stderr: culprit.stderr.text() }, { stages: all })
+  return processFailedError({ command: culprit.command, exit: culprit.ended.exit, stderr: culprit.stderr.text() }, { stages: all })
 }
 
 // Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE otherwise.
-function lostItsReader({ ended, stderr }: EndedStage): boolean {
+function hasBrokenPipe({ ended, stderr }: EndedStage): boolean {
   return ended.exit.signal === 'SIGPIPE' || /broken pipe|connection reset by peer/i.test(stderr.text())
 }
 
@@ -105,7 +108,7 @@ const exitOf = (stage: Stage): Exit => stage.ended?.exit ?? { code: null, signal
 
 type EndedStage = Stage & Required<Pick<Stage, 'ended'>>
 
-function failed(stages: Stage[]): EndedStage[] {
+function listFailedStages(stages: Stage[]): EndedStage[] {
   return stages.filter((stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0)
 }
 
@@ -113,7 +116,7 @@ function failed(stages: Stage[]): EndedStage[] {
 class InputRefused extends Error {
   asFailure(stages: Stage[]): HoldfastError {
     const first = stages[0]
-    const name = first ? describe(first.command) : 'the chain'
+    const name = first ? describeCommand(first.command) : 'the chain'
     return new HoldfastError('PROCESS_FAILED', `${name} stopped reading before the end of its input`, {
       object: first?.command.program,
       cause: this.cause,
@@ -121,7 +124,7 @@ class InputRefused extends Error {
   }
 }
 
-async function feed({ stages, stdin, whole }: Watched): Promise<void> {
+async function pipeInput({ stages, stdin, whole }: SupervisedChain): Promise<void> {
   const first = stages[0]
   const into = first?.child.stdin
   if (!first || !into) return
@@ -148,7 +151,7 @@ async function feed({ stages, stdin, whole }: Watched): Promise<void> {
 }
 
 // Does not end `stdout`: `superviseChain` does so after all programs have succeeded.
-async function forward({ stages, stdout, whole }: Watched): Promise<void> {
+async function pipeOutput({ stages, stdout, whole }: SupervisedChain): Promise<void> {
   const from = stages.at(-1)?.child.stdout
   if (!from) return
   try {

@@ -4,12 +4,12 @@
  * The output stream ends normally only if every program succeeds, so truncated output is never mistaken for complete output.
  */
 import { PassThrough, type Readable } from 'node:stream'
-import { type Command, describe } from './command.ts'
+import { type Command, describeCommand } from './command.ts'
 import { superviseChain, type Stage } from './chain-watch.ts'
-import { cancelled } from './failure.ts'
+import { cancelledError } from './failure.ts'
 import { launch } from './launch.ts'
 import { keepTail } from './output.ts'
-import { programOf } from './find.ts'
+import { requireProgram } from './find.ts'
 import { terminate } from './terminate.ts'
 
 export interface ChainOptions {
@@ -23,7 +23,7 @@ export interface ChainOptions {
 }
 
 /** The exit code of one program in a chain, and the end of its stderr. */
-export interface ChainEnd {
+export interface ChainStageResult {
   exitCode: number | null
   stderr: string
   /** True if the beginning of stderr was dropped. */
@@ -39,7 +39,7 @@ export interface Chain {
   /** Stops all programs and their children, and resolves when they have exited. */
   stop(): Promise<void>
   /** Returns one entry per program. The entries are final once `stdout` has ended. */
-  ended(): ChainEnd[]
+  ended(): ChainStageResult[]
 }
 
 const STDERR_BYTES = 64 * 1024
@@ -51,9 +51,9 @@ const STDERR_BYTES = 64 * 1024
  * @throws CANCELLED if the signal is already aborted.
  */
 export function startChain(commands: Command[], options: ChainOptions = {}): Chain {
-  const whole = commands.map(describe).join(' | ')
-  if (options.signal?.aborted) throw cancelled(whole, options.signal)
-  for (const command of commands) programOf(command)
+  const whole = commands.map(describeCommand).join(' | ')
+  if (options.signal?.aborted) throw cancelledError(whole, options.signal)
+  for (const command of commands) requireProgram(command)
   const stages = startAll(commands, options.stdin !== undefined)
   const stdout = new PassThrough()
   const stop = async () => {

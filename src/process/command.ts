@@ -1,5 +1,5 @@
 /** Describes a program to run, and locates its executable. */
-import { shortRecipient } from '../core/age-recipients.ts'
+import { abbreviateRecipient } from '../core/age-recipients.ts'
 
 /** A program with its arguments and environment, for `run`, `startChain` or `startDaemon`. */
 export interface Command {
@@ -16,8 +16,8 @@ export interface Command {
 }
 
 /** Formats a command as one line for messages, without its environment and input. */
-export function describe(command: Command): string {
-  return [command.program, ...command.args.map((word) => (word.startsWith('age1') ? shortRecipient(word) : word))]
+export function describeCommand(command: Command): string {
+  return [command.program, ...command.args.map((word) => (word.startsWith('age1') ? abbreviateRecipient(word) : word))]
     .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : JSON.stringify(word)))
     .join(' ')
 }

@@ -3,7 +3,7 @@ import { enableCompileCache } from 'node:module'
 import { join } from 'node:path'
 import type { Command } from './command.ts'
 
-export function keepCompiled(env = process.env): void {
+export function setUpCompileCache(env = process.env): void {
   const folder = cacheFolder(env)
   if (folder) enableCompileCache(folder)
 }

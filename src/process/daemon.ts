@@ -1,8 +1,8 @@
 /** A program that is to run until it is stopped: a server. */
 import { closeSync, openSync } from 'node:fs'
 import { isMainThread } from 'node:worker_threads'
-import { type Command, describe } from './command.ts'
-import { cancelled } from './failure.ts'
+import { type Command, describeCommand } from './command.ts'
+import { cancelledError } from './failure.ts'
 import { launch } from './launch.ts'
 import { type TerminateOptions, terminate } from './terminate.ts'
 
@@ -26,7 +26,7 @@ export interface Daemon {
  * Starts a server without waiting for it to be ready; use `until` for that. If it is started from the main thread, it ends with the worker.
  */
 export async function startDaemon(command: Command, { logFile, signal }: DaemonOptions): Promise<Daemon> {
-  if (signal?.aborted) throw cancelled(describe(command), signal)
+  if (signal?.aborted) throw cancelledError(describeCommand(command), signal)
   const log = openSync(logFile, 'a', 0o640)
   try {
     // The parent-death signal is bound to the starting thread. A short-lived thread would end the server too early.

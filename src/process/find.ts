@@ -4,12 +4,12 @@ import { delimiter, join, resolve } from 'node:path'
 import { HoldfastError } from '../core/errors.ts'
 import type { Command } from './command.ts'
 
-type Named = Pick<Command, 'program' | 'env' | 'cwd'>
+type ProgramQuery = Pick<Command, 'program' | 'env' | 'cwd'>
 
 /** Returns the path of the command's executable, or undefined if it is not found. A name without a slash is searched on PATH. */
-export function findProgram({ program, env, cwd }: Named): string | undefined {
-  const places = program.includes('/') ? [resolve(cwd ?? '.', program)] : onPath(program, env?.PATH ?? process.env.PATH)
-  return places.find(isProgram)
+export function findProgram({ program, env, cwd }: ProgramQuery): string | undefined {
+  const candidates = program.includes('/') ? [resolve(cwd ?? '.', program)] : listPathCandidates(program, env?.PATH ?? process.env.PATH)
+  return candidates.find(isExecutableFile)
 }
 
 /**
@@ -17,7 +17,7 @@ export function findProgram({ program, env, cwd }: Named): string | undefined {
  *
  * @throws TOOL_MISSING if it is not found or not executable.
  */
-export function programOf(command: Named): string {
+export function requireProgram(command: ProgramQuery): string {
   const { program } = command
   const path = findProgram(command)
   if (path) return path
@@ -27,14 +27,14 @@ export function programOf(command: Named): string {
   })
 }
 
-function onPath(program: string, path = '/usr/local/bin:/usr/bin:/bin'): string[] {
+function listPathCandidates(program: string, path = '/usr/local/bin:/usr/bin:/bin'): string[] {
   return path
     .split(delimiter)
     .filter(Boolean)
     .map((folder) => join(folder, program))
 }
 
-function isProgram(path: string): boolean {
+function isExecutableFile(path: string): boolean {
   try {
     accessSync(path, constants.X_OK)
     return statSync(path).isFile()

@@ -2,7 +2,7 @@
 import { readdirSync, readFileSync } from 'node:fs'
 
 /** True if the process group has a running member. Zombies, which accumulate in a container without init, do not count. */
-export function groupAlive(group: number): boolean {
+export function isGroupAlive(group: number): boolean {
   if (!groupExists(group)) return false
   if (process.platform !== 'linux') return true
   const states = readdirSync('/proc').flatMap((entry) => (/^\d+$/.test(entry) ? (memberState(entry, group) ?? []) : []))

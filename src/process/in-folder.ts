@@ -123,14 +123,14 @@ export function signalAll(processes: readonly FolderProcess[], signal: NodeJS.Si
  */
 export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<void> {
   signalAll(await processesIn(folder), 'SIGTERM')
-  const gone = async () => (await processesIn(folder)).length === 0
+  const haveExited = async () => (await processesIn(folder)).length === 0
   try {
-    await until(gone, { timeoutMs: graceMs, everyMs: 50, what: `the processes in ${folder} to end` })
+    await until(haveExited, { timeoutMs: graceMs, everyMs: 50, what: `the processes in ${folder} to end` })
   } catch {
     await until(
       async () => {
         signalAll(await processesIn(folder), 'SIGKILL')
-        return gone()
+        return haveExited()
       },
       { timeoutMs: 30_000, everyMs: 50, what: `the killed processes in ${folder} to end` },
     )

@@ -3,11 +3,11 @@ import { type ChildProcess, type StdioOptions, spawn } from 'node:child_process'
 import { existsSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { type Command, describe } from './command.ts'
+import { type Command, describeCommand } from './command.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { programOf } from './find.ts'
-import { groupAlive } from './group.ts'
-import { type OsUser, userToBecome } from './user.ts'
+import { requireProgram } from './find.ts'
+import { isGroupAlive } from './group.ts'
+import { type OsUser, resolveRunAsUser } from './user.ts'
 import { createUsageProbe } from './usage.ts'
 import { currentWatchdog, progressWatchdog } from './watchdog.ts'
 
@@ -18,7 +18,7 @@ export interface Exit {
   signal: NodeJS.Signals | null
 }
 
-export interface Launched {
+export interface LaunchedProgram {
   command: Command
   child: ChildProcess
   /** Also the ID of its process group. */
@@ -37,35 +37,35 @@ export interface Launched {
  * With `tied`, the kernel sends it SIGTERM when the starting thread ends, even if the worker is killed with SIGKILL. Otherwise a dump that
  * waits for a table lock would outlive its worker.
  */
-export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): Launched {
-  const user = userToBecome(command.user)
-  const [program, ...args] = wrapped(command, user, tied)
+export function launch(command: Command, stdio: StdioOptions, { tied = true, isServer = false } = {}): LaunchedProgram {
+  const user = resolveRunAsUser(command.user)
+  const [program, ...args] = buildArgv(command, user, tied)
   // The other user may not have access to the worker's working directory, which makes some programs print errors.
   const cwd = command.cwd ?? (user ? '/' : undefined)
   if (cwd && !existsSync(cwd))
-    throw new HoldfastError('PROCESS_FAILED', `Cannot run ${describe(command)}: its working folder ${cwd} does not exist`, {
+    throw new HoldfastError('PROCESS_FAILED', `Cannot run ${describeCommand(command)}: its working folder ${cwd} does not exist`, {
       object: cwd,
       retryable: false,
       details: { isDataAtFault: false },
     })
-  const child = spawn(program, args, { cwd, env: environment(command, user), stdio, detached: true })
+  const child = spawn(program, args, { cwd, env: buildEnvironment(command, user), stdio, detached: true })
   // If the kernel refuses to start the program, the reason arrives later as an `error` event.
   let gone = false
   const exited = new Promise<Exit>((done) => {
     child.once('exit', (code, signal) => {
-      gone = child.pid === undefined || !groupAlive(child.pid)
+      gone = child.pid === undefined || !isGroupAlive(child.pid)
       done({ code, signal })
     })
     child.once('error', () => done({ code: null, signal: null }))
   })
-  if (child.pid === undefined) throw refused(command)
+  if (child.pid === undefined) throw spawnFailedError(command)
   const launched = { command, child, pid: child.pid, exited, allGone: () => gone }
   watchProgram(launched, isServer)
   return launched
 }
 
 /** The CPU time, I/O and successful end of a program are progress of the attempt that started it. After a stall it is killed. */
-function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boolean): void {
+function watchProgram({ command, pid, exited, allGone }: LaunchedProgram, isServer: boolean): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
   const counts = progressWatchdog() !== undefined
@@ -74,9 +74,9 @@ function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boo
     label: basename(command.program),
     isWorking: () => counts && isBusy(pid),
     async stop() {
-      if (groupAlive(pid)) process.kill(-pid, 'SIGTERM')
+      if (isGroupAlive(pid)) process.kill(-pid, 'SIGTERM')
       await Promise.race([exited, delay(KILL_AFTER_MS, undefined, { ref: false })])
-      if (!allGone() && groupAlive(pid)) process.kill(-pid, 'SIGKILL')
+      if (!allGone() && isGroupAlive(pid)) process.kill(-pid, 'SIGKILL')
     },
   })
   void exited.then(({ code }) => {
@@ -86,23 +86,23 @@ function watchProgram({ command, pid, exited, allGone }: Launched, isServer: boo
 }
 
 // setpriv sets the parent-death signal after it changes the user, because a change of user clears that signal.
-function wrapped(command: Command, user: OsUser | undefined, tied: boolean): [string, ...string[]] {
-  const program = programOf(command)
+function buildArgv(command: Command, user: OsUser | undefined, tied: boolean): [string, ...string[]] {
+  const program = requireProgram(command)
   if (process.platform !== 'linux' || !(user || tied)) return [program, ...command.args]
   const become = user ? ['--reuid', String(user.uid), '--regid', String(user.gid), '--init-groups'] : []
   const tie = tied ? ['--pdeathsig', 'TERM'] : []
-  return [programOf({ program: 'setpriv' }), ...become, ...tie, '--', program, ...command.args]
+  return [requireProgram({ program: 'setpriv' }), ...become, ...tie, '--', program, ...command.args]
 }
 
-function environment(command: Command, user: OsUser | undefined): NodeJS.ProcessEnv {
+function buildEnvironment(command: Command, user: OsUser | undefined): NodeJS.ProcessEnv {
   const ofUser = user ? { HOME: user.home, USER: user.name, LOGNAME: user.name } : {}
   return { ...process.env, ...ofUser, ...command.env }
 }
 
-function refused(command: Command): HoldfastError {
+function spawnFailedError(command: Command): HoldfastError {
   return new HoldfastError(
     'PROCESS_FAILED',
-    `Cannot run ${describe(command)}: the machine has no free process or file handle, or refuses the program`,
+    `Cannot run ${describeCommand(command)}: the machine has no free process or file handle, or refuses the program`,
     { object: command.program },
   )
 }

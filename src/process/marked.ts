@@ -4,7 +4,7 @@ import { DENIED, listPids, readAsOwners, readProc } from './proc.ts'
 import { until } from './wait.ts'
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
-export const markOf = (mark: string): Record<string, string> => ({ HOLDFAST_MARK: mark })
+export const markerEnv = (mark: string): Record<string, string> => ({ HOLDFAST_MARK: mark })
 
 /**
  * Stops all processes with the marker: with SIGTERM, and with SIGKILL after `graceMs`.
@@ -13,20 +13,20 @@ export const markOf = (mark: string): Record<string, string> => ({ HOLDFAST_MARK
  */
 export async function stopMarked(mark: string, graceMs = 5_000): Promise<void> {
   await signalMarked(mark, 'SIGTERM')
-  const gone = async () => (await markedPids(mark)).length === 0
+  const haveExited = async () => (await listMarkedPids(mark)).length === 0
   const waiting = { timeoutMs: graceMs, everyMs: 50, what: `the processes of ${mark} to end` }
-  await until(gone, waiting).catch(async () => {
+  await until(haveExited, waiting).catch(async () => {
     // Signal on every poll, because a process may fork between the scan and the signal.
     const forced = async () => {
       await signalMarked(mark, 'SIGKILL')
-      return gone()
+      return haveExited()
     }
     await until(forced, { ...waiting, timeoutMs: 30_000 })
   })
 }
 
 async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void> {
-  for (const pid of await markedPids(mark)) {
+  for (const pid of await listMarkedPids(mark)) {
     try {
       process.kill(pid, signal)
     } catch (error) {
@@ -36,7 +36,7 @@ async function signalMarked(mark: string, signal: NodeJS.Signals): Promise<void>
 }
 
 /** Zombies have no environment, so they are not listed. */
-async function markedPids(mark: string): Promise<number[]> {
+async function listMarkedPids(mark: string): Promise<number[]> {
   const wanted = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
   const denied: number[] = []

@@ -7,13 +7,13 @@ import type { Readable } from 'node:stream'
 import { finished } from 'node:stream/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 
-export interface Output {
+export interface CapturedOutput {
   text(): string
   truncated(): boolean
 }
 
 /** Keeps the first `maxBytes` of a stream. The text notes any truncation. */
-export function keepHead(stream: Readable, maxBytes: number): Output {
+export function keepHead(stream: Readable, maxBytes: number): CapturedOutput {
   const chunks: Buffer[] = []
   let seen = 0
   stream.on('data', (chunk: Buffer) => {
@@ -26,7 +26,7 @@ export function keepHead(stream: Readable, maxBytes: number): Output {
 }
 
 /** Keeps the last `maxBytes` of a stream, where programs report why they failed. The text notes any truncation. */
-export function keepTail(stream: Readable, maxBytes: number): Output {
+export function keepTail(stream: Readable, maxBytes: number): CapturedOutput {
   let kept: Buffer[] = []
   let size = 0
   let seen = 0
@@ -51,11 +51,11 @@ const DRAIN_MS = 2_000
  * Waits until the output streams of an exited program have ended, then destroys them. It waits at most two seconds, because a server that
  * the program started may keep them open.
  */
-export async function drained(...streams: (Readable | null)[]): Promise<void> {
+export async function drainStreams(...streams: (Readable | null)[]): Promise<void> {
   const open = streams.filter((stream) => stream !== null)
-  const patience = new AbortController()
+  const timeout = new AbortController()
   const ended = Promise.allSettled(open.map((stream) => finished(stream, { writable: false })))
-  await Promise.race([ended, delay(DRAIN_MS, undefined, { signal: patience.signal }).catch(() => {})])
-  patience.abort()
+  await Promise.race([ended, delay(DRAIN_MS, undefined, { signal: timeout.signal }).catch(() => {})])
+  timeout.abort()
   for (const stream of open) stream.destroy()
 }

@@ -8,7 +8,7 @@
  */
 import { execFile } from 'node:child_process'
 import { readdir, readFile, stat } from 'node:fs/promises'
-import { programOf } from './find.ts'
+import { requireProgram } from './find.ts'
 
 /** The entry exists, but this process may not read it. */
 export const DENIED = Symbol('denied')
@@ -72,7 +72,7 @@ export async function readAsOwners(
     groups.set(key, { ...owner, pids: [...(groups.get(key)?.pids ?? []), pid] })
   }
   for (const { uid, gid, pids: own } of groups.values()) {
-    const output = await runAs({ uid, gid }, programOf({ program }), argsOf(own))
+    const output = await runAs({ uid, gid }, requireProgram({ program }), argsOf(own))
     if (output === undefined) continue
     result.records.push(...output.split('\0').slice(0, -1))
     result.uids.push(uid)

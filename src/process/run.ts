@@ -1,9 +1,9 @@
 /** Runs a single program: to completion with `run`, or in the background with `startDaemon`. */
 import { HoldfastError } from '../core/errors.ts'
-import { type Command, describe } from './command.ts'
-import { cancelled, processFailed, tailOf } from './failure.ts'
-import { type Exit, type Launched, launch } from './launch.ts'
-import { drained, keepHead, keepTail, type Output } from './output.ts'
+import { type Command, describeCommand } from './command.ts'
+import { cancelledError, processFailedError, formatStderrTail } from './failure.ts'
+import { type Exit, type LaunchedProgram, launch } from './launch.ts'
+import { drainStreams, keepHead, keepTail, type CapturedOutput } from './output.ts'
 import { terminate } from './terminate.ts'
 import { allowSilence } from './watchdog.ts'
 
@@ -43,15 +43,15 @@ const MAX_OUTPUT = 16 * 1024 * 1024
  * @throws CANCELLED if the signal is aborted.
  */
 export async function run(command: Command, options: RunOptions = {}): Promise<RunResult> {
-  if (options.signal?.aborted) throw cancelled(describe(command), options.signal)
+  if (options.signal?.aborted) throw cancelledError(describeCommand(command), options.signal)
   const startedAt = performance.now()
   const launched = launch(command, [command.stdin === undefined ? 'ignore' : 'pipe', 'pipe', 'pipe'])
-  const output = collect(launched, options.maxOutputBytes ?? MAX_OUTPUT)
+  const output = collectOutput(launched, options.maxOutputBytes ?? MAX_OUTPUT)
   const ending = exitOrStop(launched, options, output.stderr)
   const exit = await (options.timeoutMs === undefined || options.mustProgress ? ending : allowSilence(ending))
-  await drained(launched.child.stdout, launched.child.stderr)
+  await drainStreams(launched.child.stdout, launched.child.stderr)
   const stderr = output.stderr.text()
-  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailed({ command, exit, stderr })
+  if (exit.code === null || !(options.accept ?? [0]).includes(exit.code)) throw processFailedError({ command, exit, stderr })
   return {
     exitCode: exit.code,
     stdout: output.stdout.text(),
@@ -61,7 +61,7 @@ export async function run(command: Command, options: RunOptions = {}): Promise<R
   }
 }
 
-function collect({ child, command }: Launched, maxBytes: number): { stdout: Output; stderr: Output } {
+function collectOutput({ child, command }: LaunchedProgram, maxBytes: number): { stdout: CapturedOutput; stderr: CapturedOutput } {
   // Ignore write errors. If a program does not read its input, its exit code decides.
   child.stdin?.on('error', () => {})
   child.stdin?.end(command.stdin)
@@ -69,19 +69,19 @@ function collect({ child, command }: Launched, maxBytes: number): { stdout: Outp
   return { stdout: keepHead(child.stdout, maxBytes), stderr: keepTail(child.stderr, maxBytes) }
 }
 
-async function exitOrStop(launched: Launched, options: RunOptions, stderr: Output): Promise<Exit> {
+async function exitOrStop(launched: LaunchedProgram, options: RunOptions, stderr: CapturedOutput): Promise<Exit> {
   const { command } = launched
-  const stop = stopper(options)
+  const stop = createStopTrigger(options)
   try {
     const first = await Promise.race([launched.exited, stop.requested])
     if (typeof first !== 'string') return first
     await terminate(launched, { graceMs: options.graceMs })
-    await drained(launched.child.stdout, launched.child.stderr)
-    if (first === 'aborted') throw cancelled(describe(command), options.signal)
-    const tail = tailOf(stderr.text(), command)
+    await drainStreams(launched.child.stdout, launched.child.stderr)
+    if (first === 'aborted') throw cancelledError(describeCommand(command), options.signal)
+    const tail = formatStderrTail(stderr.text(), command)
     throw new HoldfastError(
       'PROCESS_TIMEOUT',
-      `${describe(command)} did not finish within ${(options.timeoutMs ?? 0) / 1000} s${tail ? `: ${tail}` : ''}`,
+      `${describeCommand(command)} did not finish within ${(options.timeoutMs ?? 0) / 1000} s${tail ? `: ${tail}` : ''}`,
       { object: command.program },
     )
   } finally {
@@ -89,7 +89,7 @@ async function exitOrStop(launched: Launched, options: RunOptions, stderr: Outpu
   }
 }
 
-function stopper({ signal, timeoutMs }: RunOptions): { requested: Promise<'aborted' | 'late'>; forget(): void } {
+function createStopTrigger({ signal, timeoutMs }: RunOptions): { requested: Promise<'aborted' | 'late'>; forget(): void } {
   let timer: NodeJS.Timeout | undefined
   let onAbort = () => {}
   const requested = new Promise<'aborted' | 'late'>((resolve) => {

@@ -1,8 +1,8 @@
 /** Stopping a program with everything it started: asked first, forced after a while. */
 import { HoldfastError } from '../core/errors.ts'
-import { describe } from './command.ts'
-import { groupAlive } from './group.ts'
-import type { Launched } from './launch.ts'
+import { describeCommand } from './command.ts'
+import { isGroupAlive } from './group.ts'
+import type { LaunchedProgram } from './launch.ts'
 import { until } from './wait.ts'
 
 export interface TerminateOptions {
@@ -12,29 +12,33 @@ export interface TerminateOptions {
   signal?: NodeJS.Signals
 }
 
-const FORCED_MS = 10_000
+const SIGKILL_TIMEOUT_MS = 10_000
 
 /**
  * Stops a program and all members of its process group, even if the program itself has already exited. It is idempotent.
  *
  * @throws PROCESS_TIMEOUT if a member is still running 10 s after SIGKILL.
  */
-export async function terminate(launched: Launched, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
+export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
   const { pid, command } = launched
   if (launched.allGone()) return
   signalGroup(pid, signal)
-  if (await gone(pid, graceMs)) return
+  if (await waitForGroupExit(pid, graceMs)) return
   signalGroup(pid, 'SIGKILL')
-  if (await gone(pid, FORCED_MS)) return
-  throw new HoldfastError('PROCESS_TIMEOUT', `${describe(command)} (process group ${pid}) still runs ${FORCED_MS / 1000} s after SIGKILL`, {
-    object: command.program,
-    next: `see what it waits for: cat /proc/${pid}/stack`,
-  })
+  if (await waitForGroupExit(pid, SIGKILL_TIMEOUT_MS)) return
+  throw new HoldfastError(
+    'PROCESS_TIMEOUT',
+    `${describeCommand(command)} (process group ${pid}) still runs ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
+    {
+      object: command.program,
+      next: `see what it waits for: cat /proc/${pid}/stack`,
+    },
+  )
 }
 
-async function gone(group: number, timeoutMs: number): Promise<boolean> {
+async function waitForGroupExit(group: number, timeoutMs: number): Promise<boolean> {
   const what = `process group ${group} to end`
-  return until(() => !groupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !groupAlive(group))
+  return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !isGroupAlive(group))
 }
 
 function signalGroup(group: number, signal: NodeJS.Signals): void {

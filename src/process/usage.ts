@@ -26,7 +26,7 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
   return async (pid) => {
     if (process.platform !== 'linux') return true
-    const usages = await usagesOfTree(pid)
+    const usages = await readTreeUsage(pid)
     const at = performance.now()
     const elapsedMs = at - previous.at
     const growth = (field: keyof Usage) =>
@@ -40,19 +40,19 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
   }
 }
 
-async function usagesOfTree(root: number): Promise<Map<number, Usage>> {
+async function readTreeUsage(root: number): Promise<Map<number, Usage>> {
   const pids = (await readdir('/proc')).filter((entry) => /^\d+$/.test(entry)).map(Number)
-  const all = await Promise.all(pids.map(statOf))
+  const all = await Promise.all(pids.map(readCpuStat))
   const tree = new Set(all.filter(({ pid, group }) => pid === root || group === root))
   for (const member of tree) for (const other of all) if (other.parent === member.pid) tree.add(other)
-  return new Map(await Promise.all([...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await ioOf(pid)) }] as const)))
+  return new Map(await Promise.all([...tree].map(async ({ pid, cpuMs }) => [pid, { cpuMs, ...(await readIoCounters(pid)) }] as const)))
 }
 
 /** Empty if the process has ended, or if its counters are hidden from this user. */
-const readProc = (pid: number, file: string): Promise<string> => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')
+const readProcFileOrEmpty = (pid: number, file: string): Promise<string> => readFile(`/proc/${pid}/${file}`, 'utf8').catch(() => '')
 
-async function statOf(pid: number): Promise<{ pid: number; parent: number; group: number; cpuMs: number }> {
-  const stat = await readProc(pid, 'stat')
+async function readCpuStat(pid: number): Promise<{ pid: number; parent: number; group: number; cpuMs: number }> {
+  const stat = await readProcFileOrEmpty(pid, 'stat')
   // The fields after the name, which may contain spaces and brackets.
   const fields = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
   // utime, stime, and the same for children that have ended.
@@ -60,8 +60,8 @@ async function statOf(pid: number): Promise<{ pid: number; parent: number; group
   return { pid, parent: Number(fields[1]), group: Number(fields[2]), cpuMs: ticks * MS_PER_TICK }
 }
 
-async function ioOf(pid: number): Promise<Omit<Usage, 'cpuMs'>> {
-  const text = await readProc(pid, 'io')
+async function readIoCounters(pid: number): Promise<Omit<Usage, 'cpuMs'>> {
+  const text = await readProcFileOrEmpty(pid, 'io')
   const counter = (name: string) => Number(new RegExp(`^${name}: (\\d+)`, 'm').exec(text)?.[1] ?? 0)
   return { readBytes: counter('rchar') + counter('read_bytes'), writtenBytes: counter('wchar') }
 }

@@ -15,8 +15,8 @@ export interface OsUser {
  *
  * @throws CONFIG_INVALID if the user does not exist.
  */
-export function osUser(name: string): OsUser {
-  const line = fromFile(name) ?? fromDirectory(name)
+export function lookUpOsUser(name: string): OsUser {
+  const line = readPasswdEntry(name) ?? queryGetent(name)
   const [, , uid, gid, , home] = line?.split(':') ?? []
   if (uid === undefined || gid === undefined) {
     throw new HoldfastError('CONFIG_INVALID', `this machine has no operating system user "${name}"`, {
@@ -32,20 +32,20 @@ export function osUser(name: string): OsUser {
  *
  * @throws CONFIG_INVALID if the worker is root and the user does not exist.
  */
-export function userToBecome(name: string | undefined): OsUser | undefined {
+export function resolveRunAsUser(name: string | undefined): OsUser | undefined {
   if (!name || process.getuid?.() !== 0) return undefined
-  const user = osUser(name)
+  const user = lookUpOsUser(name)
   return user.uid === 0 ? undefined : user
 }
 
-function fromFile(name: string): string | undefined {
+function readPasswdEntry(name: string): string | undefined {
   return readFileSync('/etc/passwd', 'utf8')
     .split('\n')
     .find((line) => line.startsWith(`${name}:`))
 }
 
 // Users from a directory service such as LDAP are not in /etc/passwd.
-function fromDirectory(name: string): string | undefined {
+function queryGetent(name: string): string | undefined {
   try {
     return execFileSync('getent', ['passwd', '--', name], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'ignore'] }).trim()
   } catch {

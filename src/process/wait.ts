@@ -22,7 +22,7 @@ export interface UntilOptions {
  */
 export async function until<T>(check: () => Promise<T | undefined | false> | T | undefined | false, options: UntilOptions): Promise<T> {
   const ended = new AbortController()
-  const late = expiry(options, ended.signal)
+  const late = rejectOnTimeoutOrAbort(options, ended.signal)
   try {
     for (;;) {
       if (options.signal?.aborted) await late
@@ -38,14 +38,14 @@ export async function until<T>(check: () => Promise<T | undefined | false> | T |
 }
 
 /** Like `until`, but returns false after the timeout instead of throwing. */
-export async function happens(check: () => Promise<boolean>, options: UntilOptions): Promise<boolean> {
+export async function becomesTrue(check: () => Promise<boolean>, options: UntilOptions): Promise<boolean> {
   return until(check, options).catch((error: unknown) => {
     if (error instanceof HoldfastError && error.code === 'PROCESS_TIMEOUT') return false
     throw error
   })
 }
 
-function expiry({ timeoutMs, what, signal }: UntilOptions, ended: AbortSignal): Promise<never> {
+function rejectOnTimeoutOrAbort({ timeoutMs, what, signal }: UntilOptions, ended: AbortSignal): Promise<never> {
   return new Promise((_, reject) => {
     const timer = setTimeout(
       () => reject(new HoldfastError('PROCESS_TIMEOUT', `waited ${timeoutMs / 1000} s for ${what}`, { object: what })),

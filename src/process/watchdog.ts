@@ -31,7 +31,7 @@ export interface WatchdogOptions {
 }
 
 /** Timeout of a probe or a release, which may hang on the same dead connection as the work. */
-const ANSWER_MS = 20_000
+const RESOURCE_TIMEOUT_MS = 20_000
 /** How long stalled work may take for its own clean-up before it is abandoned. */
 const CLEANUP_MS = 30_000
 const LONGEST_TICK_MS = 30_000
@@ -102,7 +102,7 @@ export class Watchdog {
     if (!(await this.#awaitStall(settled))) return work
     const waitingFor = [...new Set([...this.#resources.values()].flatMap(({ label }) => label ?? []))]
     this.#stalled.abort(this.#errorOf({ waitingFor, leftovers: [] }))
-    const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), within(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
+    const [leftovers, hasEnded] = await Promise.all([this.#stopAll(), raceTimeout(Math.min(this.timeoutMs, CLEANUP_MS), settled)])
     // The clean-up of the work may have opened connections that hang too.
     const left = hasEnded ? leftovers : await this.#stopAll()
     const error = this.#errorOf({ waitingFor, leftovers: left })
@@ -121,7 +121,7 @@ export class Watchdog {
       if (!wasQuiet) return
       const probed = this.#probeAll()
       if (this.#idleMs <= this.timeoutMs) return
-      await within(ANSWER_MS, probed)
+      await raceTimeout(RESOURCE_TIMEOUT_MS, probed)
       if (this.#idleMs > this.timeoutMs) resolve(true)
     }
     const timer = setInterval(() => void tick(), tickMs)
@@ -144,13 +144,13 @@ export class Watchdog {
   async #stopAll(): Promise<string[]> {
     const problems = new Set<string>()
     const stops = [...this.#resources.values()].map(async (resource) => resource.stop?.())
-    await within(ANSWER_MS, Promise.all(stops.map((stop) => stop.catch((error: Error) => problems.add(error.message)))))
+    await raceTimeout(RESOURCE_TIMEOUT_MS, Promise.all(stops.map((stop) => stop.catch((error: Error) => problems.add(error.message)))))
     return [...problems]
   }
 }
 
 /** Returns the result of `work`, or undefined after `ms`. */
-function within<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
+function raceTimeout<T>(ms: number, work: Promise<T>): Promise<T | undefined> {
   const late = Promise.withResolvers<undefined>()
   const timer = setTimeout(() => late.resolve(undefined), ms)
   return Promise.race([work, late.promise]).finally(() => clearTimeout(timer))
@@ -197,7 +197,7 @@ export async function allowSilence<T>(work: Promise<T>, limitMs?: number): Promi
   const resume = progressWatchdog()?.suspend()
   if (!resume) return work
   // `setTimeout` treats a longer delay as 1 ms.
-  const ended = limitMs === undefined ? work : within(Math.min(limitMs, 2 ** 31 - 1), work)
+  const ended = limitMs === undefined ? work : raceTimeout(Math.min(limitMs, 2 ** 31 - 1), work)
   void ended.then(resume, resume)
   return watchRequest({}, work)
 }

@@ -4,7 +4,7 @@ import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { HoldfastError } from '../core/errors.ts'
 
 /** Returns the names of Holdfast's search attributes that the namespace lacks. */
-export async function missingAttributes(client: Client): Promise<string[]> {
+export async function listMissingSearchAttributes(client: Client): Promise<string[]> {
   const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
   return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
 }
@@ -15,8 +15,8 @@ export async function missingAttributes(client: Client): Promise<string[]> {
  *
  * @throws NOT_READY if attributes are missing.
  */
-export async function requireAttributes(client: Client): Promise<void> {
-  const missing = await missingAttributes(client).catch(() => [])
+export async function requireSearchAttributes(client: Client): Promise<void> {
+  const missing = await listMissingSearchAttributes(client).catch(() => [])
   if (missing.length === 0) return
   const { namespace } = client.options
   throw new HoldfastError('NOT_READY', `the Temporal namespace "${namespace}" lacks the search attributes ${missing.join(', ')}`, {

@@ -4,8 +4,8 @@ import { defaultPayloadConverter } from '@temporalio/common'
 import { type RunView, viewQuery } from '../contract/messages.ts'
 import { messageOf } from '../core/errors.ts'
 import { type Failure, failureOf } from './failure.ts'
-import { requireOwnRun } from './steer.ts'
-import { progressIn, type Reported } from './progress.ts'
+import { requireHoldfastRun } from './steer.ts'
+import { readActivityProgress, type ActivityProgress } from './progress.ts'
 
 /** The state of one run. Times are in ISO 8601 format. */
 export interface RunDescription {
@@ -21,14 +21,14 @@ export interface RunDescription {
   /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
   /** The progress of the running activities. */
-  progress?: Reported[]
+  progress?: ActivityProgress[]
   view?: RunView
   /** The error of the query if `view` is missing, usually because no worker answered. */
   viewProblem?: string
 }
 
 /** A running worker answers a query quickly. Without a worker, the server would hold the request for 30 seconds. */
-const ANSWER_MS = 10_000
+const QUERY_TIMEOUT_MS = 10_000
 
 /**
  * Returns the state of the run with this workflow ID. Works without a worker, but then omits `view`.
@@ -40,12 +40,12 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   const handle = client.workflow.getHandle(run)
   const description = await handle.describe()
   const { status, type, startTime, closeTime } = description
-  requireOwnRun(type, run)
-  const progress = progressIn(description)
+  requireHoldfastRun(type, run)
+  const progress = readActivityProgress(description)
   const [end, view, input] = await Promise.all([
-    status.name === 'RUNNING' ? {} : endOf(handle),
-    viewOf(client, handle),
-    inputOf(client, run),
+    status.name === 'RUNNING' ? {} : readOutcome(handle),
+    queryView(client, handle),
+    readInput(client, run),
   ])
   return {
     workflowId: run,
@@ -60,15 +60,15 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   }
 }
 
-async function inputOf({ connection, options }: Client, workflowId: string): Promise<Record<string, unknown> | undefined> {
-  const asked = { namespace: options.namespace, execution: { workflowId }, maximumPageSize: 1 }
-  const { history } = await connection.workflowService.getWorkflowExecutionHistory(asked)
+async function readInput({ connection, options }: Client, workflowId: string): Promise<Record<string, unknown> | undefined> {
+  const request = { namespace: options.namespace, execution: { workflowId }, maximumPageSize: 1 }
+  const { history } = await connection.workflowService.getWorkflowExecutionHistory(request)
   const [payload] = history?.events?.[0]?.workflowExecutionStartedEventAttributes?.input?.payloads ?? []
   return payload ? defaultPayloadConverter.fromPayload(payload) : undefined
 }
 
 /** Reads the result or failure from the workflow history, which needs no worker. */
-async function endOf(handle: WorkflowHandle): Promise<Pick<RunDescription, 'failure' | 'result'>> {
+async function readOutcome(handle: WorkflowHandle): Promise<Pick<RunDescription, 'failure' | 'result'>> {
   try {
     return { result: await handle.result() }
   } catch (error) {
@@ -76,9 +76,9 @@ async function endOf(handle: WorkflowHandle): Promise<Pick<RunDescription, 'fail
   }
 }
 
-async function viewOf({ connection }: Client, handle: WorkflowHandle): Promise<Pick<RunDescription, 'view' | 'viewProblem'>> {
+async function queryView({ connection }: Client, handle: WorkflowHandle): Promise<Pick<RunDescription, 'view' | 'viewProblem'>> {
   try {
-    return { view: await connection.withDeadline(Date.now() + ANSWER_MS, () => handle.query(viewQuery)) }
+    return { view: await connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery)) }
   } catch (error) {
     return { viewProblem: messageOf(error) }
   }

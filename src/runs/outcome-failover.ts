@@ -1,39 +1,43 @@
 /** What a failover, a failback and a rebuild of a standby came to, in words. */
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../contract/failover.ts'
 
-function objective({ rtoObjective: wanted }: FailoverReport): string {
+function formatRtoObjective({ rtoObjective: wanted }: FailoverReport): string {
   return wanted ? `, ${wanted.met ? 'within' : 'OVER'} the objective of ${wanted.seconds} s` : ''
 }
 
 /** Formats the report of a failover. */
-export function failoverLines(report: FailoverReport): string[] {
+export function formatFailoverReport(report: FailoverReport): string[] {
   const phases = Object.entries(report.phases).map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
   return [
-    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${objective(report)} (${phases.join(', ')})`,
+    `${report.to} is the primary of ${report.group}; RTO ${report.rtoSeconds.toFixed(1)} s${formatRtoObjective(report)} (${phases.join(', ')})`,
     report.fenceProven
       ? 'The old primary is fenced'
       : `The old primary is fenced according to ${report.fence.attestedBy}; Holdfast could not check it`,
     `Loss: ${report.loss.text}`,
-    ...notesOf(report),
-    ...guarantees(report),
+    ...formatFailoverNotes(report),
+    ...formatLostGuarantees(report),
   ]
 }
 
 /** Formats the report of a standby rebuild. Undefined entries are skipped on output. */
-export function standbyLines(report: StandbyReport): (string | undefined)[] {
+export function formatStandbyReport(report: StandbyReport): (string | undefined)[] {
   const { group, primary, standby, method, lost, kept } = report
   const streams = `${standby} streams from ${primary} in ${group}`
-  if (method === 'none') return [`${streams}: there was nothing to do`, keptLine(standby, kept)]
-  return [`${streams} again, ${howOf(report)}`, ...(lost.transactions === 0 && lost.known ? [] : lostLines(lost)), keptLine(standby, kept)]
+  if (method === 'none') return [`${streams}: there was nothing to do`, formatOldDataDir(standby, kept)]
+  return [
+    `${streams} again, ${formatRebuildMethod(report)}`,
+    ...(lost.transactions === 0 && lost.known ? [] : formatLostWrites(lost)),
+    formatOldDataDir(standby, kept),
+  ]
 }
 
-const howOf = ({ method, methodReason, seconds }: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
+const formatRebuildMethod = ({ method, methodReason, seconds }: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
   `by ${method}${methodReason ? ` (${methodReason})` : ''}, in ${seconds.toFixed(1)} s`
 
-const keptLine = (site: string, kept: string | undefined): string | undefined =>
+const formatOldDataDir = (site: string, kept: string | undefined): string | undefined =>
   kept && `the old data of ${site} is kept in ${kept}: delete it when nobody needs it`
 
-const lostLines = (lost: LostWrites): string[] => [
+const formatLostWrites = (lost: LostWrites): string[] => [
   lost.known ? `${lost.transactions} transactions existed only on the old primary` : `Holdfast cannot tell what was lost: ${lost.why}`,
   ...lost.tables.map(({ name, rows, deletes }) => `  ${name}: ${rows} rows, ${deletes} deletes`),
   ...lost.exported.map((key) => `  exported ${key}`),
@@ -41,17 +45,17 @@ const lostLines = (lost: LostWrites): string[] => [
 ]
 
 /** Formats the report of a failback. Undefined entries are skipped on output. */
-export function failbackLines(report: FailbackReport): (string | undefined)[] {
+export function formatFailbackReport(report: FailbackReport): (string | undefined)[] {
   const { kept, backup } = report
   return [
-    `${report.to} is the primary of ${report.group} again, ${howOf(report)}`,
-    ...lostLines(report.lost),
-    keptLine(report.to, kept),
+    `${report.to} is the primary of ${report.group} again, ${formatRebuildMethod(report)}`,
+    ...formatLostWrites(report.lost),
+    formatOldDataDir(report.to, kept),
     backup && `backup ${backup}`,
-    ...notesOf(report.switch),
-    ...guarantees(report),
+    ...formatFailoverNotes(report.switch),
+    ...formatLostGuarantees(report),
   ]
 }
 
-const notesOf = ({ notes = [] }: Pick<FailoverReport, 'notes'>) => notes.map((note) => `check: ${note}`)
-const guarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((one) => `guarantee lost: ${one}`)
+const formatFailoverNotes = ({ notes = [] }: Pick<FailoverReport, 'notes'>) => notes.map((note) => `check: ${note}`)
+const formatLostGuarantees = ({ guaranteesLost }: { guaranteesLost: string[] }) => guaranteesLost.map((one) => `guarantee lost: ${one}`)

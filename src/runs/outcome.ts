@@ -6,35 +6,35 @@ import type {
   CopyBackResult,
   RecoveryReport,
   RestoreReport,
-  TableBack,
+  RestoredTable,
   VerificationResult,
   WorkflowResults,
 } from '../contract/results.ts'
-import { copyBackCommand } from '../core/commands.ts'
-import { quoted } from '../core/shell.ts'
-import { bytes, plural, span } from '../core/readable.ts'
-import { failbackLines, failoverLines, standbyLines } from './outcome-failover.ts'
+import { formatCopyBackCommand } from '../core/commands.ts'
+import { doubleQuote } from '../core/shell.ts'
+import { formatBytes, plural, formatDuration } from '../core/readable.ts'
+import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from './outcome-failover.ts'
 
-type Lines<T extends WorkflowType> = (result: WorkflowResults[T]) => (string | undefined)[]
+type ResultFormatter<T extends WorkflowType> = (result: WorkflowResults[T]) => (string | undefined)[]
 
-const LINES: { [T in WorkflowType]?: Lines<T> } = {
-  backup: (result) => backupLines(result),
-  verifyRestore: (result) => verificationLines(result),
-  restore: (result) => restoreLines(result),
-  pointInTimeRecovery: (result) => recoveredLines(result),
-  copyBack: (result) => [...copiedLines(result), discardLine(result)],
-  failover: (result) => failoverLines(result),
-  failback: (result) => failbackLines(result),
-  rebuildStandby: (result) => standbyLines(result),
+const RESULT_FORMATTERS: { [T in WorkflowType]?: ResultFormatter<T> } = {
+  backup: (result) => formatBackupResult(result),
+  verifyRestore: (result) => formatVerificationResult(result),
+  restore: (result) => formatRestoreReport(result),
+  pointInTimeRecovery: (result) => formatRecoveryReport(result),
+  copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
+  failover: (result) => formatFailoverReport(result),
+  failback: (result) => formatFailbackReport(result),
+  rebuildStandby: (result) => formatStandbyReport(result),
 }
 
 /** Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter. */
-export function outcomeLines(type: string, result: unknown): string[] {
-  const lines = LINES[type as WorkflowType] as ((result: unknown) => (string | undefined)[]) | undefined
+export function formatWorkflowResult(type: string, result: unknown): string[] {
+  const lines = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => (string | undefined)[]) | undefined
   return result === undefined || !lines ? [] : lines(result).filter((line) => line !== undefined)
 }
 
-function backupLines({
+function formatBackupResult({
   id,
   storedBytes,
   seconds,
@@ -45,7 +45,7 @@ function backupLines({
   copies = [],
 }: BackupResult): (string | undefined)[] {
   return [
-    `Recovery point ${id}: ${bytes(storedBytes)} stored in ${span(seconds)}`,
+    `Recovery point ${id}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}`,
     proof && `Verification ${proof.ok ? 'passed' : 'FAILED'}`,
     copies.length > 0 ? `Copied to ${copies.join(', ')}` : undefined,
     ...warnings.map((warning) => `Warning: ${warning}`),
@@ -54,9 +54,9 @@ function backupLines({
   ]
 }
 
-function verificationLines({ id, passed, assertions, seconds, failures, notes = [], warnings = [] }: VerificationResult): string[] {
+function formatVerificationResult({ id, passed, assertions, seconds, failures, notes = [], warnings = [] }: VerificationResult): string[] {
   return [
-    `${id} was restored and compared: ${passed} of ${assertions} checks passed, in ${span(seconds)}`,
+    `${id} was restored and compared: ${passed} of ${assertions} checks passed, in ${formatDuration(seconds)}`,
     ...failures.map((failure) => `FAILED ${failure}`),
     ...notes.map((note) => `Note: ${note}`),
     ...warnings.map((warning) => `Warning: ${warning}`),
@@ -64,36 +64,36 @@ function verificationLines({ id, passed, assertions, seconds, failures, notes = 
 }
 
 /** Formats the report of a restore. Undefined entries are skipped on output. */
-export function restoreLines(result: RestoreReport): (string | undefined)[] {
+export function formatRestoreReport(result: RestoreReport): (string | undefined)[] {
   const { source, id, target, repository, warnings = [], host, connection, connect, safetyBackup, notes = [], instance } = result
-  const isLive = target === 'live'
+  const isInPlace = target === 'live'
   return [
-    `restored ${id} ${repository ? `from ${repository} ` : ''}${isLive ? 'in place' : 'to a new instance'}`,
+    `restored ${id} ${repository ? `from ${repository} ` : ''}${isInPlace ? 'in place' : 'to a new instance'}`,
     ...warnings.map((warning) => `warning: ${warning}`),
-    connection && `connect${onHost(host)}: ${connect ?? `psql ${quoted(connection)}`}`,
-    ...tableLines(result),
+    connection && `connect${formatHostSuffix(host)}: ${connect ?? `psql ${doubleQuote(connection)}`}`,
+    ...formatRestoredTables(result),
     safetyBackup && `safety backup ${safetyBackup}`,
     ...notes,
-    !isLive && instance ? discardLine({ source, instance }) : undefined,
+    !isInPlace && instance ? formatDiscardHint({ source, instance }) : undefined,
   ]
 }
 
 /** Suggests a single copy-back command for all tables, so that they are copied in one transaction. */
-function tableLines({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
+function formatRestoredTables({ source, instance, tables = [] }: Pick<RestoreReport, 'source' | 'instance' | 'tables'>): string[] {
   if (tables.length === 0) return []
-  const asked = askedTables(tables)
+  const changedTables = listTablesToCopyBack(tables)
   return [
     ...tables.flatMap(({ name, rows, changes = [] }) => [`${name}: ${plural(rows, 'row')}`, ...changes.map((change) => `  ${change}`)]),
-    `to copy back: ${copyBackCommand(source, instance, asked.length > 0 ? asked : ['NAME'])}`,
+    `to copy back: ${formatCopyBackCommand(source, instance, changedTables.length > 0 ? changedTables : ['NAME'])}`,
   ]
 }
 
 /** Returns the names of the restored tables that have a copy-back preview. */
-export const askedTables = (tables: readonly TableBack[] = []): string[] =>
+export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter(({ changes }) => changes?.length).map(({ name }) => name)
 
 /** Formats the result of a copy-back. */
-export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
+export const formatCopyBackResult = ({ tables, warnings }: CopyBackResult): string[] => [
   ...tables.map(({ way, target, rows }) =>
     way === 'merge' ? `inserted ${plural(rows, 'missing row')} into ${target}` : `created ${target} with ${plural(rows, 'row')}`,
   ),
@@ -101,24 +101,24 @@ export const copiedLines = ({ tables, warnings }: CopyBackResult): string[] => [
 ]
 
 /** Returns the hint for removing a restored instance. */
-export const discardLine = ({ source, instance }: { source: string; instance: string }): string =>
+export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast discard ${source} ${instance}`
 
 /** Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host name. */
-export const onHost = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
+export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
 
 /** Formats the report of a point-in-time recovery. */
-export function recoveredLines(recovered: RecoveryReport): string[] {
+export function formatRecoveryReport(recovered: RecoveryReport): string[] {
   const { source, base, repository, stoppedAt, seconds, connection, notes = [], warnings = [], instance, host } = recovered
   return [
-    `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${placeOf(stoppedAt)} in ${seconds.toFixed(1)} s`,
-    `connect${onHost(host)}: psql ${quoted(connection)}`,
-    ...tableLines(recovered),
+    `recovered from ${base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(stoppedAt)} in ${seconds.toFixed(1)} s`,
+    `connect${formatHostSuffix(host)}: psql ${doubleQuote(connection)}`,
+    ...formatRestoredTables(recovered),
     ...notes,
     ...warnings.map((warning) => `warning: ${warning}`),
-    discardLine({ source, instance }),
+    formatDiscardHint({ source, instance }),
   ]
 }
 
-const placeOf = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
+const formatStopPosition = ({ time = '', lsn = '', sequence }: RecoveryReport['stoppedAt']) =>
   sequence === undefined ? `${time} ${lsn}` : `event ${sequence}`

@@ -16,14 +16,14 @@ export interface Failure {
 }
 
 /** Creates a `Failure` with the exit code of `code`. `next` defaults to the standard hint for that code. */
-export function plainFailure(
+export function createFailure(
   code: ErrorCode,
   message: string,
   { object, next }: { object?: string | undefined; next?: string | undefined } = {},
 ): Failure {
-  const { exitCode, next: usual } = ERRORS[code]
-  return { code, message, next: next ?? usual, object: object ?? null, exitCode }
+  const { exitCode, next: defaultHint } = ERRORS[code]
+  return { code, message, next: next ?? defaultHint, object: object ?? null, exitCode }
 }
 
 /** Converts a `HoldfastError` to a `Failure`. */
-export const failureOfError = (error: HoldfastError): Failure => plainFailure(error.code, error.message, error)
+export const failureFromHoldfastError = (error: HoldfastError): Failure => createFailure(error.code, error.message, error)

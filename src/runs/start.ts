@@ -5,17 +5,17 @@ import { z } from 'zod'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { shellWord } from '../core/shell.ts'
-import { requireAttributes } from './attributes.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import { requireSearchAttributes } from './attributes.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
-const ONE_AT_A_TIME: Partial<Record<WorkflowType, string>> = {
+const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
   failover: 'failover',
   failback: 'failback',
   rebuildStandby: 'rebuild-standby',
 }
 
-export interface StartOptions {
+export interface StartRunOptions {
   /** A repeated request with the same key returns the run that the first request started. */
   idempotencyKey?: string | undefined
 }
@@ -31,31 +31,34 @@ export async function startRun(
   client: Client,
   type: WorkflowType,
   input: Record<string, unknown>,
-  { idempotencyKey }: StartOptions = {},
+  { idempotencyKey }: StartRunOptions = {},
 ): Promise<WorkflowHandle> {
-  const given = definedOf(input)
-  requireValid(type, given)
-  await requireAttributes(client)
-  const once =
-    idempotencyKey === undefined ? undefined : { key: digestOf(idempotencyKey), request: digestOf(JSON.stringify([type, given])) }
-  const workflowId = idOf(type, given, once?.key)
-  const before = once && (await runOf(client, workflowId, once))
-  if (before) return before
+  const definedInput = omitUndefined(input)
+  validateWorkflowInput(type, definedInput)
+  await requireSearchAttributes(client)
+  const idempotency =
+    idempotencyKey === undefined ? undefined : { key: shortHash(idempotencyKey), request: shortHash(JSON.stringify([type, definedInput])) }
+  const workflowId = buildWorkflowId(type, definedInput, idempotency?.key)
+  const existing = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
+  if (existing) return existing
   try {
     return await client.workflow.start(type, {
       taskQueue: CONTROL_QUEUE,
       workflowId,
-      args: [given],
-      ...(once && { memo: { ...once }, ...(!ONE_AT_A_TIME[type] && { workflowIdReusePolicy: 'REJECT_DUPLICATE' as const }) }),
+      args: [definedInput],
+      ...(idempotency && {
+        memo: { ...idempotency },
+        ...(!SINGLETON_ID_PREFIXES[type] && { workflowIdReusePolicy: 'REJECT_DUPLICATE' as const }),
+      }),
     })
   } catch (error) {
     if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
     // A concurrent request with the same idempotency key may have started the run.
-    const same = once && (await runOf(client, workflowId, once))
+    const same = idempotency && (await findIdempotentRun(client, workflowId, idempotency))
     if (same) return same
     throw new HoldfastError('BUSY', `Cannot start ${workflowId}: it already runs`, {
       object: workflowId,
-      next: `holdfast follow ${shellWord(workflowId)}`,
+      next: `holdfast follow ${quoteShellArg(workflowId)}`,
       cause: error,
     })
   }
@@ -66,7 +69,7 @@ export async function startRun(
  *
  * @throws INPUT_INVALID if the input does not match.
  */
-export function requireValid(type: WorkflowType, input: unknown): void {
+export function validateWorkflowInput(type: WorkflowType, input: unknown): void {
   const { schema, example } = WORKFLOWS[type]
   const { success, error } = schema.safeParse(input)
   if (success) return
@@ -76,22 +79,23 @@ export function requireValid(type: WorkflowType, input: unknown): void {
   })
 }
 
-const definedOf = (input: Record<string, unknown>) => Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined))
+const omitUndefined = (input: Record<string, unknown>) =>
+  Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined))
 
-function idOf(type: WorkflowType, { source, group, set, projection }: Record<string, unknown>, key?: string): string {
+function buildWorkflowId(type: WorkflowType, { source, group, set, projection }: Record<string, unknown>, key?: string): string {
   const about = String(source ?? group ?? set ?? projection ?? 'all')
-  const one = ONE_AT_A_TIME[type]
-  return one ? `${one}/${about}` : `${type}/${about}/${key ?? new Date().toISOString()}`
+  const singletonPrefix = SINGLETON_ID_PREFIXES[type]
+  return singletonPrefix ? `${singletonPrefix}/${about}` : `${type}/${about}/${key ?? new Date().toISOString()}`
 }
 
-const digestOf = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 32)
+const shortHash = (text: string): string => createHash('sha256').update(text).digest('hex').slice(0, 32)
 
 /**
  * Returns the run that an earlier request with this idempotency key started, if any.
  *
  * @throws INPUT_INVALID if the key was used for a different request.
  */
-async function runOf(client: Client, workflowId: string, { key, request }: { key: string; request: string }) {
+async function findIdempotentRun(client: Client, workflowId: string, { key, request }: { key: string; request: string }) {
   const handle = client.workflow.getHandle(workflowId)
   try {
     const { memo } = await handle.describe()

@@ -1,15 +1,15 @@
 /** What a person does to a run under way: the same for the command line, the API and the page. */
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { WORKFLOWS } from '../contract/inputs.ts'
-import type { Answer, UPDATES } from '../contract/messages.ts'
+import type { UpdateResponse, UPDATES } from '../contract/messages.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { shellWord } from '../core/shell.ts'
+import { quoteShellArg } from '../core/shell.ts'
 
 /** Sends an update to a run and returns its answer. Throws the workflow's error if it rejects the update. */
-export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<Answer> {
+export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
   const handle = client.workflow.getHandle(run)
-  requireOwnRun((await handle.describe()).type, run)
-  return handle.executeUpdate<Answer, [object]>(update, { args: [input] })
+  requireHoldfastRun((await handle.describe()).type, run)
+  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] })
 }
 
 /**
@@ -29,7 +29,7 @@ export async function cancelRun(client: Client, run: string): Promise<void> {
  *
  * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
  */
-export function requireOwnRun(type: string, workflowId: string): void {
+export function requireHoldfastRun(type: string, workflowId: string): void {
   if (Object.hasOwn(WORKFLOWS, type)) return
   throw new HoldfastError('NOT_FOUND', `${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
 }
@@ -37,15 +37,15 @@ export function requireOwnRun(type: string, workflowId: string): void {
 async function requireCancellable(handle: WorkflowHandle): Promise<void> {
   const { workflowId } = handle
   const { status, type } = await handle.describe()
-  requireOwnRun(type, workflowId)
+  requireHoldfastRun(type, workflowId)
   if (status.name !== 'RUNNING')
     throw new HoldfastError('NOT_FOUND', `Cannot change ${workflowId}: it has already ended (${status.name})`, {
       object: workflowId,
-      next: `holdfast status --run ${shellWord(workflowId)}`,
+      next: `holdfast status --run ${quoteShellArg(workflowId)}`,
     })
   if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
     throw new HoldfastError('INPUT_INVALID', `Cannot cancel a ${type}: it must be aborted, with a reason`, {
       object: workflowId,
-      next: `holdfast abort ${shellWord(workflowId)} --reason <text>`,
+      next: `holdfast abort ${quoteShellArg(workflowId)} --reason <text>`,
     })
 }

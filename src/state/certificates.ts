@@ -2,7 +2,7 @@
 import { X509Certificate } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
 
-export interface CertificateSeen {
+export interface CertificateExpiry {
   file: string
   endsAt: string
 }
@@ -10,30 +10,32 @@ export interface CertificateSeen {
 const PEM = /-----BEGIN CERTIFICATE-----[\s\S]+?-----END CERTIFICATE-----/g
 
 /** Returns the expiry date of each certificate file. Skips unreadable files, because the component that uses them reports the error. */
-export async function lookAtCertificates(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateSeen[]> {
-  const own = filesIn(config, /^certFile$/)
-  const authorities = filesIn(config, /^caFile$/)
-  if (env['TEMPORAL_TLS_CLIENT_CERT_PATH']) own.add(env['TEMPORAL_TLS_CLIENT_CERT_PATH'])
+export async function readCertificateExpiries(config: object, env: NodeJS.ProcessEnv = process.env): Promise<CertificateExpiry[]> {
+  const clientCertificates = findConfigValues(config, /^certFile$/)
+  const authorities = findConfigValues(config, /^caFile$/)
+  if (env['TEMPORAL_TLS_CLIENT_CERT_PATH']) clientCertificates.add(env['TEMPORAL_TLS_CLIENT_CERT_PATH'])
   if (env['TEMPORAL_TLS_SERVER_CA_CERT_PATH']) authorities.add(env['TEMPORAL_TLS_SERVER_CA_CERT_PATH'])
   const found = await Promise.all([
     // In a certificate chain, the first entry is the leaf certificate.
-    ...[...own].map((file) => endOf(file, ([first = 0]) => first)),
+    ...[...clientCertificates].map((file) => readExpiry(file, ([first = 0]) => first)),
     // A CA bundle may hold several authorities, for example during a rotation. The latest expiry counts.
-    ...[...authorities].map((file) => endOf(file, (ends) => Math.max(...ends))),
+    ...[...authorities].map((file) => readExpiry(file, (ends) => Math.max(...ends))),
   ])
   return found.flatMap((one) => one ?? [])
 }
 
-async function endOf(file: string, choose: (ends: readonly number[]) => number): Promise<CertificateSeen | undefined> {
+async function readExpiry(file: string, choose: (ends: readonly number[]) => number): Promise<CertificateExpiry | undefined> {
   const text = await readFile(file, 'utf8').catch(() => '')
   const ends = (text.match(PEM) ?? []).map((pem) => Date.parse(new X509Certificate(pem).validTo))
   return ends.length === 0 ? undefined : { file, endsAt: new Date(choose(ends)).toISOString() }
 }
 
 /** Returns the string values of all matching keys, at any depth of the configuration. */
-function filesIn(value: unknown, key: RegExp): Set<string> {
+function findConfigValues(value: unknown, key: RegExp): Set<string> {
   if (value === null || typeof value !== 'object') return new Set()
   return new Set(
-    Object.entries(value).flatMap(([name, inner]) => (key.test(name) && typeof inner === 'string' ? [inner] : [...filesIn(inner, key)])),
+    Object.entries(value).flatMap(([name, inner]) =>
+      key.test(name) && typeof inner === 'string' ? [inner] : [...findConfigValues(inner, key)],
+    ),
   )
 }

@@ -1,11 +1,11 @@
 /** Derives the readiness of failover groups and describes runs that wait for an operator. Performs no I/O. */
-import type { PairPlan } from '../contract/failover.ts'
+import type { FailoverPlan } from '../contract/failover.ts'
 import type { RunView } from '../contract/messages.ts'
-import { shellWord } from '../core/shell.ts'
-import type { RunSeen } from './overview.ts'
+import { quoteShellArg } from '../core/shell.ts'
+import type { RunListing } from './overview.ts'
 
 /** A finished failover or failback. The report fields are set only if it succeeded. */
-export interface LastSwitch extends RunSeen {
+export interface LastSwitch extends RunListing {
   from?: string
   to?: string
   /** The names of the approvers. */
@@ -32,40 +32,42 @@ export interface GroupOverview {
   }
   lastSwitch?: LastSwitch
   /** The last readiness run, if it failed. The result in `checked` may then be outdated. */
-  failedCheck?: RunSeen
+  failedCheck?: RunListing
   /** The suggested next command. */
   command: string
 }
 
 /** The workflow types that switch the primary site. */
-export const SWITCHES: readonly string[] = ['failover', 'failback']
-export const isReadiness = ({ type, outcome }: RunSeen): boolean =>
+export const SWITCH_WORKFLOWS: readonly string[] = ['failover', 'failback']
+export const isCompletedReadinessCheck = ({ type, outcome }: RunListing): boolean =>
   type === 'evaluateReadiness' && (outcome === 'success' || outcome === 'degraded')
 
 /** Returns the newest readiness run that completed or failed. `runs` must be sorted newest first. */
-export const lastCheckOf = (runs: readonly RunSeen[], group: string): RunSeen | undefined =>
-  runs.find((run) => run.about === group && (isReadiness(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')))
+export const findLastReadinessCheck = (runs: readonly RunListing[], group: string): RunListing | undefined =>
+  runs.find(
+    (run) => run.about === group && (isCompletedReadinessCheck(run) || (run.type === 'evaluateReadiness' && run.outcome === 'failed')),
+  )
 
-export const isEndedSwitch = ({ type, endedAt }: RunSeen): boolean => SWITCHES.includes(type) && endedAt !== undefined
+export const isEndedSwitch = ({ type, endedAt }: RunListing): boolean => SWITCH_WORKFLOWS.includes(type) && endedAt !== undefined
 
 /**
  * Builds the overview of a group from `runs`, sorted newest first. `plan` is the result of the newest readiness check, and `report` the
  * result of the newest failover or failback.
  */
-export function groupOverviewOf(
+export function buildGroupOverview(
   group: string,
-  runs: readonly RunSeen[],
-  { plan, report }: { plan?: (PairPlan & { ready: boolean }) | undefined; report?: Partial<LastSwitch> | undefined } = {},
+  runs: readonly RunListing[],
+  { plan, report }: { plan?: (FailoverPlan & { ready: boolean }) | undefined; report?: Partial<LastSwitch> | undefined } = {},
 ): GroupOverview {
   const own = runs.filter(({ about }) => about === group)
-  const at = own.find(isReadiness)?.endedAt
+  const at = own.find(isCompletedReadinessCheck)?.endedAt
   const lastSwitch = own.find(isEndedSwitch)
-  const lastCheck = lastCheckOf(own, group)
+  const lastCheck = findLastReadinessCheck(own, group)
   const failedCheck = lastCheck?.outcome === 'failed' ? lastCheck : undefined
   const failing = (plan?.findings ?? []).filter(({ ok }) => !ok).map(({ name, detail }) => ({ name, detail }))
   return {
     group,
-    ...(plan && at && { checked: { at, ready: plan.ready, primary: plan.from, standby: plan.to, ...lagOf(plan), failing } }),
+    ...(plan && at && { checked: { at, ready: plan.ready, primary: plan.from, standby: plan.to, ...getLagFields(plan), failing } }),
     ...(lastSwitch && { lastSwitch: { ...lastSwitch, ...report } }),
     ...(failedCheck && { failedCheck }),
     command: plan?.ready && !failedCheck ? `holdfast failover ${group} --planned --reason <text>` : `holdfast readiness ${group}`,
@@ -73,23 +75,23 @@ export function groupOverviewOf(
 }
 
 /** Returns whether the group is ready for a failover, or undefined if it was not checked since its last failover or failback. */
-export function isReady(group: GroupOverview): boolean | undefined {
+export function isGroupReady(group: GroupOverview): boolean | undefined {
   const { checked, failedCheck, lastSwitch } = group
   if (failedCheck) return (failedCheck.endedAt ?? '') < (lastSwitch?.endedAt ?? '') ? undefined : false
-  return sitesOf(group).isChecked ? checked?.ready : undefined
+  return getCurrentSites(group).isChecked ? checked?.ready : undefined
 }
 
 /**
  * Returns the primary and standby sites according to the last readiness check or a later switch. `isChecked` is true if they come from the
  * check.
  */
-export function sitesOf({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
+export function getCurrentSites({ checked, lastSwitch }: GroupOverview): { primary?: string; standby?: string; isChecked: boolean } {
   const { from, to, endedAt = '' } = lastSwitch ?? {}
   if (checked && checked.at >= endedAt) return { primary: checked.primary, standby: checked.standby, isChecked: true }
   return { ...(to !== undefined && { primary: to }), ...(from !== undefined && { standby: from }), isChecked: false }
 }
 
-function lagOf({ lag: { text, bytes, seconds }, maxLagBytes, maxLagSeconds }: PairPlan) {
+function getLagFields({ lag: { text, bytes, seconds }, maxLagBytes, maxLagSeconds }: FailoverPlan) {
   return {
     lag: text,
     ...(maxLagBytes !== undefined && { maxLagBytes }),
@@ -100,18 +102,18 @@ function lagOf({ lag: { text, bytes, seconds }, maxLagBytes, maxLagSeconds }: Pa
 }
 
 /** A run that waits for an operator's decision. */
-export interface Waiting {
-  run: RunSeen
+export interface WaitingRun {
+  run: RunListing
   /** The information that the operator needs to decide. */
   text: string[]
   commands: string[]
 }
 
-export function waitingOf(run: RunSeen, view?: RunView): Waiting {
-  const id = shellWord(run.workflowId)
-  const more = `holdfast status --run ${id}`
-  if (view?.awaiting) return { run, text: [`${view.awaiting.what}: ${view.awaiting.why}`], commands: [more] }
-  if (!view?.plan) return { run, text: [], commands: [more] }
+export function describeWaitingRun(run: RunListing, view?: RunView): WaitingRun {
+  const id = quoteShellArg(run.workflowId)
+  const statusCommand = `holdfast status --run ${id}`
+  if (view?.awaiting) return { run, text: [`${view.awaiting.what}: ${view.awaiting.why}`], commands: [statusCommand] }
+  if (!view?.plan) return { run, text: [], commands: [statusCommand] }
   const { text, hash, approvals, needed } = view.plan
   const approved = approvals.length > 0 ? [`Approved by ${approvals.join(', ')}; ${needed} needed`] : []
   const commands = [`holdfast approve ${id} --plan ${hash} --reason <text>`, `holdfast reject ${id} --reason <text>`]

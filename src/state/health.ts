@@ -63,7 +63,7 @@ export const REASONS = {
 } as const satisfies Record<string, ReasonRule>
 
 /** One cause of a verdict other than `recoverable`. */
-export interface Reason {
+export interface HealthReason {
   code: keyof typeof REASONS
   health: ReasonRule['health']
   /** The source, repository, schedule, task queue or failover group. Absent if the reason is about the whole installation. */
@@ -82,10 +82,10 @@ export interface Reason {
   run?: string
 }
 
-export interface Verdict {
+export interface HealthVerdict {
   health: Health
   /** Worst first. Empty if and only if `health` is `recoverable`. */
-  reasons: Reason[]
+  reasons: HealthReason[]
 }
 
 /**
@@ -97,7 +97,7 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
   const found = [...findReasons(observed, now)]
     .map(({ affects, ...reason }) => ({ affects: new Set(affects), reason: { ...reason, health: REASONS[reason.code].health } }))
     .sort((a, b) => compareHealth(a.reason, b.reason))
-  const verdictOf = (some: typeof found): Verdict => ({
+  const verdictOf = (some: typeof found): HealthVerdict => ({
     health: some[0]?.reason.health ?? 'recoverable',
     reasons: some.map(({ reason }) => reason),
   })
@@ -108,11 +108,11 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
 const compareHealth = (a: { health: Health }, b: { health: Health }): number => HEALTHS.indexOf(a.health) - HEALTHS.indexOf(b.health)
 
 /** The reason as a phrase that names its subject, such as `orders: the last backup failed`. */
-export const titleOf = ({ isAboutSource, subject, text }: Reason): string =>
+export const formatReasonTitle = ({ isAboutSource, subject, text }: HealthReason): string =>
   isAboutSource ? `${subject}: ${text.charAt(0).toLowerCase()}${text.slice(1)}` : text
 
 /** The verdict in one sentence, for the command line and the page. */
-export function headlineOf({ health, sources }: Pick<Overview, 'health' | 'sources'>): string {
+export function formatHealthHeadline({ health, sources }: Pick<Overview, 'health' | 'sources'>): string {
   const all = sources.length
   if (all === 0) return 'No source is configured yet.'
   if (health === 'recoverable') return `${all === 1 ? 'The source' : all === 2 ? 'Both sources' : `All ${all} sources`} can be recovered.`
@@ -124,5 +124,5 @@ export function headlineOf({ health, sources }: Pick<Overview, 'health' | 'sourc
 }
 
 /** Sorts sources by health, the worst first, and then by name. */
-export const worstFirst = (sources: readonly SourceOverview[]): SourceOverview[] =>
+export const sortByHealth = (sources: readonly SourceOverview[]): SourceOverview[] =>
   sources.toSorted((a, b) => compareHealth(a, b) || (a.source < b.source ? -1 : 1))

@@ -2,7 +2,7 @@
 import type { Client } from '@temporalio/client'
 import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 
-export interface KeyCheckSeen {
+export interface KeyCheckStatus {
   workflowId: string
   at: string
   ok: boolean
@@ -12,8 +12,8 @@ export interface KeyCheckSeen {
  * Returns the last key check that covered all sources. A check of a single source is ignored, because it cannot clear failures of other
  * sources.
  */
-export async function lastKeyCheck(client: Client): Promise<KeyCheckSeen | undefined> {
-  let last: KeyCheckSeen | undefined
+export async function findLastKeyCheck(client: Client): Promise<KeyCheckStatus | undefined> {
+  let last: KeyCheckStatus | undefined
   const query = "WorkflowType = 'checkKeys' AND ExecutionStatus != 'Running'"
   for await (const { workflowId, closeTime, status, typedSearchAttributes } of client.workflow.list({ query })) {
     const at = closeTime?.toISOString() ?? ''

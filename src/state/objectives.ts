@@ -1,16 +1,16 @@
 /** What would be lost now and how long a restore takes, beside what the configuration promises of both. Pure. */
-import { seconds } from '../core/duration.ts'
-import type { Windows } from '../core/planning.ts'
-import { span } from '../core/readable.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
+import type { RecoveryWindows } from '../core/planning.ts'
+import { formatDuration } from '../core/readable.ts'
 import type { PointSummary } from '../core/records.ts'
 
 /** The recovery windows of a source's archived WAL. `lookedAt` is the time of the inspection in epoch milliseconds. */
-export interface LogSeen extends Windows {
+export interface ObservedWindows extends RecoveryWindows {
   lookedAt: number
 }
 
 /** The potential data loss and restore time of a source, with its objectives. */
-export interface Standing {
+export interface ObjectiveStatus {
   /** The most data that a failure would lose now. Absent if no recovery point is verified. */
   lossSeconds?: number
   /** The duration of the restore and checks of the newest verified recovery point. */
@@ -20,47 +20,54 @@ export interface Standing {
   rtoSeconds?: number
 }
 
-interface Known {
+interface ObjectiveInput {
   objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
   verified: PointSummary | undefined
   restoreSeconds?: number | undefined
-  log?: LogSeen | undefined
+  log?: ObservedWindows | undefined
   now: number
 }
 
-export function standingOf({ objectives: { rpo, rto } = {}, verified, restoreSeconds, log, now }: Known): Standing {
+export function computeObjectiveStatus({
+  objectives: { rpo, rto } = {},
+  verified,
+  restoreSeconds,
+  log,
+  now,
+}: ObjectiveInput): ObjectiveStatus {
   return {
-    ...(verified && { lossSeconds: lossOf(verified, log, now) }),
+    ...(verified && { lossSeconds: estimateLossSeconds(verified, log, now) }),
     ...(restoreSeconds !== undefined && { restoreSeconds }),
-    ...(rpo !== undefined && { rpoSeconds: seconds(rpo) }),
-    ...(rto !== undefined && { rtoSeconds: seconds(rto) }),
+    ...(rpo !== undefined && { rpoSeconds: parseDurationSeconds(rpo) }),
+    ...(rto !== undefined && { rtoSeconds: parseDurationSeconds(rto) }),
   }
 }
 
 /** The WAL lag is measured at the time of the last inspection, because listing the archive on every call is too expensive. */
-function lossOf(verified: PointSummary, log: LogSeen | undefined, now: number): number {
+function estimateLossSeconds(verified: PointSummary, log: ObservedWindows | undefined, now: number): number {
   const sincePoint = (now - Date.parse(verified.createdAt)) / 1000
   const ends = (log?.windows ?? []).filter(({ alone }) => !alone).toSorted((a, b) => Date.parse(b.to.time) - Date.parse(a.to.time))
   const [last] = ends
   if (!log || !last) return sincePoint
-  const isUnbroken = gapsOf(log) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
+  const isUnbroken = countWalGaps(log) === 0 || Date.parse(verified.completedAt) >= Date.parse(last.from.time)
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (log.lookedAt - Date.parse(last.to.time)) / 1000)) : sincePoint
 }
 
 /** Counts the gaps in the WAL that retention did not cause. */
-export const gapsOf = ({ gaps }: Pick<Windows, 'gaps'>): number => gaps.filter(({ expired }) => !expired).length
+export const countWalGaps = ({ gaps }: Pick<RecoveryWindows, 'gaps'>): number => gaps.filter(({ expired }) => !expired).length
 
 /** Returns true if the potential data loss exceeds the recovery point objective. */
-export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: Standing): boolean => lossSeconds > rpoSeconds
+export const missesRpo = ({ lossSeconds = 0, rpoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean => lossSeconds > rpoSeconds
 /** Returns true if the last verified restore took longer than the recovery time objective. */
-export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INFINITY }: Standing): boolean => restoreSeconds > rtoSeconds
+export const missesRto = ({ restoreSeconds = 0, rtoSeconds = Number.POSITIVE_INFINITY }: ObjectiveStatus): boolean =>
+  restoreSeconds > rtoSeconds
 
 /**
  * Describes the missed objective, if any. The text omits the growing measured value, because every change of the text triggers a
  * notification.
  */
-export function missedText(standing: Standing): string | undefined {
-  if (missesRpo(standing)) return `More would be lost now than the objective of ${span(standing.rpoSeconds ?? 0)} allows`
-  if (missesRto(standing)) return `A restore takes longer than the objective of ${span(standing.rtoSeconds ?? 0)} allows`
+export function describeMissedObjective(status: ObjectiveStatus): string | undefined {
+  if (missesRpo(status)) return `More would be lost now than the objective of ${formatDuration(status.rpoSeconds ?? 0)} allows`
+  if (missesRto(status)) return `A restore takes longer than the objective of ${formatDuration(status.rtoSeconds ?? 0)} allows`
   return undefined
 }

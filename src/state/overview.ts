@@ -1,17 +1,17 @@
 /** Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs no I/O. */
 import { isFutureDated } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
-import type { RepositoryFill } from '../core/repository-fill.ts'
-import type { CertificateSeen } from './certificates.ts'
-import { isByHand, placeOf } from './failed-runs.ts'
-import type { GroupOverview, Waiting } from './groups.ts'
-import type { Verdict } from './health.ts'
-import type { KeyCheckSeen } from './key-check.ts'
-import { gapsOf, type LogSeen, standingOf } from './objectives.ts'
-import type { CopiesStatus } from './points.ts'
-import type { QueueSeen } from './queues.ts'
-import type { ScheduleSeen } from './schedules.ts'
-import { type SourceStatus, statusOf } from './source-status.ts'
+import type { RepositoryUsage } from '../core/repository-fill.ts'
+import type { CertificateExpiry } from './certificates.ts'
+import { isManualRun, getRunSeriesKey } from './failed-runs.ts'
+import type { GroupOverview, WaitingRun } from './groups.ts'
+import type { HealthVerdict } from './health.ts'
+import type { KeyCheckStatus } from './key-check.ts'
+import { countWalGaps, type ObservedWindows, computeObjectiveStatus } from './objectives.ts'
+import type { ReplicaStatus } from './points.ts'
+import type { QueueStatus } from './queues.ts'
+import type { ScheduleStatus } from './schedules.ts'
+import { type SourceStatus, computeSourceStatus } from './source-status.ts'
 
 /** The backup activity of one day. If several states apply, the last one in this list wins. */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
@@ -29,7 +29,7 @@ export interface SourceFacts extends SourceStatus {
   /** The source's own repository, followed by its replica repositories. */
   repositories?: string[]
   /** The state of each replica repository that answered. */
-  copies?: CopiesStatus[]
+  copies?: ReplicaStatus[]
   /** True if all repositories of the source are unreachable. The other fields are then meaningless. */
   isUnknown?: true
   /** Name of the source's repository, if it answered and lacks the newest recovery point. */
@@ -58,10 +58,10 @@ export interface SourceFacts extends SourceStatus {
 }
 
 /** The observations about one source, with its verdict. */
-export type SourceOverview = SourceFacts & Verdict
+export type SourceOverview = SourceFacts & HealthVerdict
 
 /** A run as Temporal lists it. */
-export interface RunSeen {
+export interface RunListing {
   workflowId: string
   type: string
   /** The current phase, or the last phase that the run reached. */
@@ -77,23 +77,23 @@ export interface RunSeen {
 export interface Observations {
   at: string
   sources: SourceFacts[]
-  repositories: RepositoryFill[]
+  repositories: RepositoryUsage[]
   /** The error message of each unreachable repository, by name. */
   silent: Record<string, string>
   /** Repositories whose ID is missing or differs from the configuration. */
   mismatched?: { repository: string; message: string }[]
   groups: GroupOverview[]
   /** Runs that wait for a person. */
-  waiting: Waiting[]
+  waiting: WaitingRun[]
   /** Newest first. */
-  runs: RunSeen[]
+  runs: RunListing[]
   /** The failed and degraded runs of the last week that Temporal still retains. */
-  failures: RunSeen[]
-  schedules: ScheduleSeen[]
-  queues: QueueSeen[]
+  failures: RunListing[]
+  schedules: ScheduleStatus[]
+  queues: QueueStatus[]
   /** The last key check of all sources, if Temporal has one. */
-  keys?: KeyCheckSeen
-  certificates: CertificateSeen[]
+  keys?: KeyCheckStatus
+  certificates: CertificateExpiry[]
   /** Records that cannot be trusted. */
   problems: { key: string; code?: string; message: string }[]
   /** The error message if Temporal was unreachable. Runs and schedules are then unknown. */
@@ -103,35 +103,35 @@ export interface Observations {
 }
 
 /** The observations with the verdict on the installation and on each source. */
-export interface Overview extends Observations, Verdict {
+export interface Overview extends Observations, HealthVerdict {
   sources: SourceOverview[]
 }
 
 /** The number of days in the backup history of a source. */
-export const DAYS = 91
-const SIZES = 20
+export const HISTORY_DAYS = 91
+const SIZE_HISTORY_LENGTH = 20
 const DAY_MS = 86_400_000
 
-export interface Known {
+export interface SourceFactsInput {
   driver: string
   freshness?: string | undefined
   objectives?: { rpo?: string | undefined; rto?: string | undefined } | undefined
   /** The recovery points of this source, newest first. */
   points: readonly PointSummary[]
-  runs: readonly RunSeen[]
+  runs: readonly RunListing[]
   restoreSeconds?: number | undefined
   next?: string | undefined
-  log?: LogSeen | undefined
+  log?: ObservedWindows | undefined
   now: number
 }
 
-export function overviewOf(source: string, known: Known): SourceFacts {
-  const { driver, freshness, points, runs, next, log, now } = known
+export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
+  const { driver, freshness, points, runs, next, log, now } = input
   const verified = points.find(({ good }) => good)
-  const status = { ...statusOf(source, points, freshness, now), ...standingOf({ ...known, verified }) }
+  const status = { ...computeSourceStatus(source, points, freshness, now), ...computeObjectiveStatus({ ...input, verified }) }
   const own = runs.filter(({ about }) => about === source)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
-  const failedBackup = failedBackupOf(own, points.slice(futureDated.length))
+  const failedBackup = findUnresolvedBackupFailure(own, points.slice(futureDated.length))
   return {
     ...status,
     driver,
@@ -140,33 +140,33 @@ export function overviewOf(source: string, known: Known): SourceFacts {
     ...(points[0]?.unavailable && { unavailable: points[0].unavailable }),
     ...(futureDated.length > 0 && { futureDated }),
     ...(verified && { verified: { id: verified.id, at: verified.createdAt } }),
-    ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: durationOf(points[0]) }),
-    ...(log && { logGaps: gapsOf(log), window: { windows: log.windows, gaps: log.gaps } }),
+    ...(points[0] && { newestAt: points[0].createdAt, sizeBytes: points[0].sizeBytes, backupSeconds: getBackupSeconds(points[0]) }),
+    ...(log && { logGaps: countWalGaps(log), window: { windows: log.windows, gaps: log.gaps } }),
     sizes: points
-      .slice(0, SIZES)
+      .slice(0, SIZE_HISTORY_LENGTH)
       .map(({ sizeBytes }) => sizeBytes)
       .reverse(),
-    days: daysOf(points, own, now),
+    days: buildDayHistory(points, own, now),
     ...(next !== undefined && { next }),
   }
 }
 
-const durationOf = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
+const getBackupSeconds = ({ createdAt, completedAt }: PointSummary): number => (Date.parse(completedAt) - Date.parse(createdAt)) / 1000
 
 /**
  * A failed backup stands until a recovery point is completed after it. A cancelled backup does not clear it.
  * A backup that was refused because another one was running is cleared when that one completes.
  * Only a complete backup, or the next run of the same schedule, clears the failure of a scheduled backup.
  */
-function failedBackupOf(runs: readonly RunSeen[], points: readonly PointSummary[]): string | undefined {
-  const endOf = ({ endedAt = '' }: RunSeen) => Date.parse(endedAt)
-  const pointsAfter = (run: RunSeen) => points.filter(({ completedAt }) => Date.parse(completedAt) > endOf(run))
+function findUnresolvedBackupFailure(runs: readonly RunListing[], points: readonly PointSummary[]): string | undefined {
+  const endOf = ({ endedAt = '' }: RunListing) => Date.parse(endedAt)
+  const pointsAfter = (run: RunListing) => points.filter(({ completedAt }) => Date.parse(completedAt) > endOf(run))
   const ended = runs
     .filter(({ type, outcome }) => type === 'backup' && ['success', 'degraded', 'failed'].includes(outcome))
     .toSorted((a, b) => endOf(b) - endOf(a))
   const [last] = ended
   if (last?.outcome === 'failed' && pointsAfter(last).length === 0) return last.workflowId
-  const lastOfSchedules = [...Map.groupBy(ended, placeOf).values()].flatMap(([run]) => (run && !isByHand(run) ? [run] : []))
+  const lastOfSchedules = [...Map.groupBy(ended, getRunSeriesKey).values()].flatMap(([run]) => (run && !isManualRun(run) ? [run] : []))
   return lastOfSchedules.find((run) => {
     const later = pointsAfter(run)
     return run.outcome === 'failed' && later.length > 0 && later.every(({ kind }) => NO_SUBSTITUTE.includes(kind))
@@ -176,21 +176,21 @@ function failedBackupOf(runs: readonly RunSeen[], points: readonly PointSummary[
 const NO_SUBSTITUTE: readonly PointSummary['kind'][] = ['incremental', 'differential', 'pre_restore']
 
 /** Returns the state of each day. Days begin at midnight in the local time zone. */
-function daysOf(points: readonly PointSummary[], runs: readonly RunSeen[], now: number): DayState[] {
-  const days = Array.from({ length: DAYS }, (): DayState => 'none')
+function buildDayHistory(points: readonly PointSummary[], runs: readonly RunListing[], now: number): DayState[] {
+  const days = Array.from({ length: HISTORY_DAYS }, (): DayState => 'none')
   const mark = (at: string, state: DayState) => {
-    const index = DAYS - 1 - Math.floor((startOfDay(now) - startOfDay(Date.parse(at))) / DAY_MS + 0.5)
+    const index = HISTORY_DAYS - 1 - Math.floor((startOfDay(now) - startOfDay(Date.parse(at))) / DAY_MS + 0.5)
     const before = days[index]
-    if (before !== undefined && RANK.indexOf(state) > RANK.indexOf(before)) days[index] = state
+    if (before !== undefined && DAY_STATE_PRECEDENCE.indexOf(state) > DAY_STATE_PRECEDENCE.indexOf(before)) days[index] = state
   }
   for (const { createdAt, good, proof } of points) mark(createdAt, proof?.ok === false ? 'failed' : good ? 'verified' : 'backup')
   for (const { type, outcome, startedAt } of runs) if (type === 'backup' && outcome === 'failed') mark(startedAt, 'failed')
   return days
 }
 
-const RANK: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
+const DAY_STATE_PRECEDENCE: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
 /** Returns the newest finished backup run of a source. `runs` must be sorted newest first. */
-export const lastBackupOf = (runs: readonly RunSeen[], source: string): RunSeen | undefined =>
+export const findLastBackupRun = (runs: readonly RunListing[], source: string): RunListing | undefined =>
   runs.find(({ type, about, endedAt }) => type === 'backup' && about === source && endedAt !== undefined)
 
 const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)

@@ -1,32 +1,32 @@
 /** Lists and reads recovery points across the repository of a source and its replicas, without Temporal. */
 import type { Catalog } from '../catalog/catalog.ts'
-import type { Problem } from '../catalog/generations.ts'
+import type { CatalogProblem } from '../catalog/generations.ts'
 import type { PublishedManifest } from '../catalog/manifests.ts'
-import { createSeen, type Seen } from '../catalog/survey.ts'
-import { type CopyTarget, copiesOf, placesToLook, repositoriesOf } from '../config/copies.ts'
+import { createListingCache, type ListingCache } from '../catalog/survey.ts'
+import { type ReplicaSettings, listReplicaTargets, selectRepositories, listSourceRepositories } from '../config/copies.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { longestInterval, parseCalendar } from '../core/calendar.ts'
-import { behindSince } from '../core/copies.ts'
-import { seconds } from '../core/duration.ts'
+import { findReplicaLagStart } from '../core/copies.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { firstOf } from '../core/places.ts'
+import { tryRepositories } from '../core/places.ts'
 import { newestFirst } from '../core/points.ts'
-import { standingFailures } from '../core/proofs.ts'
+import { findUnclearedFailures } from '../core/proofs.ts'
 import type { Omission, PointSummary } from '../core/records.ts'
-import { fillOf, type RepositoryFill } from '../core/repository-fill.ts'
+import { computeRepositoryUsage, type RepositoryUsage } from '../core/repository-fill.ts'
 
 /** Opens the catalog of a repository by name. */
-export interface Repositories {
+export interface CatalogProvider {
   catalog(repository: string): Promise<Catalog>
 }
 
 /** A recovery point with the repositories that hold it. */
-export type PlacedPoint = PointSummary & {
+export type LocatedPoint = PointSummary & {
   /** Set for sources with replicas. The source's own repository comes first. */
   repositories?: string[]
 }
 
-export interface CopiesStatus {
+export interface ReplicaStatus {
   repository: string
   points: number
   newest?: string
@@ -38,32 +38,37 @@ export interface CopiesStatus {
 }
 
 /** The result of {@link listRecoveryPoints}. */
-export interface Places {
-  points: PlacedPoint[]
+export interface PointListing {
+  points: LocatedPoint[]
   /** Untrusted records, and unreachable repositories that take part in replication. */
-  problems: Problem[]
+  problems: CatalogProblem[]
   /** The state of each replica repository, by source. */
-  copies: Record<string, CopiesStatus[]>
+  copies: Record<string, ReplicaStatus[]>
   /** The usage and limits of each reachable repository. Empty if only one source was listed. */
-  repositories: RepositoryFill[]
+  repositories: RepositoryUsage[]
 }
 
 /** The cached results of earlier listings, by repository. */
-export type SeenPlaces = Map<string, Seen>
+export type ListingCaches = Map<string, ListingCache>
 
 /**
  * Lists the recovery points of one source or of all sources. A replicated recovery point is listed once. Throws if a repository without
  * replication fails, or if all repositories fail.
  */
-export async function surveyPlaces({ catalog }: Repositories, config: Config, source?: string, seen?: SeenPlaces): Promise<Places> {
+export async function listRecoveryPoints(
+  { catalog }: CatalogProvider,
+  config: Config,
+  source?: string,
+  seen?: ListingCaches,
+): Promise<PointListing> {
   const own = source === undefined ? undefined : config.sources[source]
-  const repositories = own ? repositoriesOf(own) : Object.keys(config.repositories)
+  const repositories = own ? listSourceRepositories(own) : Object.keys(config.repositories)
   const surveys = await Promise.all(
     repositories.map(async (repository) => {
       try {
-        return { repository, ...(await (await catalog(repository)).survey(source, seenOf(repository))) }
+        return { repository, ...(await (await catalog(repository)).survey(source, getCache(repository))) }
       } catch (error) {
-        if (!(error instanceof HoldfastError) || !isCopied(config, repository)) throw error
+        if (!(error instanceof HoldfastError) || !isReplicated(config, repository)) throw error
         return { repository, points: [], problems: [{ key: repository, code: error.code, message: error.message }], error }
       }
     }),
@@ -72,34 +77,36 @@ export async function surveyPlaces({ catalog }: Repositories, config: Config, so
   const found = new Map(surveys.map(({ repository, points }) => [repository, points]))
   const answered = source === undefined ? surveys.filter((survey) => !('error' in survey)) : []
   return {
-    points: eachOnce(found, config),
+    points: mergeReplicas(found, config),
     problems: surveys.flatMap(({ problems }) => problems),
     copies: Object.fromEntries(
       Object.entries(config.sources).flatMap(([name, one]) => {
-        const copies = copiesOf(one).map((target) => copiesStatus(target, name, one, found))
+        const copies = listReplicaTargets(one).map((target) => computeReplicaStatus(target, name, one, found))
         return copies.length > 0 && (source === undefined || source === name) ? [[name, copies]] : []
       }),
     ),
-    repositories: answered.map(({ repository, points }) => fillOf(repository, config.repositories[repository]?.limit ?? {}, points)),
+    repositories: answered.map(({ repository, points }) =>
+      computeRepositoryUsage(repository, config.repositories[repository]?.limit ?? {}, points),
+    ),
   }
 
-  function seenOf(repository: string): Seen | undefined {
-    if (seen && !seen.has(repository)) seen.set(repository, createSeen())
+  function getCache(repository: string): ListingCache | undefined {
+    if (seen && !seen.has(repository)) seen.set(repository, createListingCache())
     return seen?.get(repository)
   }
 }
 
 /** Returns true if the repository belongs to a source that has replicas. */
-const isCopied = ({ sources }: Config, repository: string): boolean =>
-  Object.values(sources).some((source) => copiesOf(source).length > 0 && repositoriesOf(source).includes(repository))
+const isReplicated = ({ sources }: Config, repository: string): boolean =>
+  Object.values(sources).some((source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository))
 
-function eachOnce(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): PlacedPoint[] {
-  const points = new Map<string, PlacedPoint>()
+function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
+  const points = new Map<string, LocatedPoint>()
   for (const [repository, some] of found)
     for (const point of some) {
       const name = `${point.source}/${point.id}`
       const source = sources[point.source]
-      if (!source || copiesOf(source).length === 0) points.set(`${repository}/${name}`, point)
+      if (!source || listReplicaTargets(source).length === 0) points.set(`${repository}/${name}`, point)
       else {
         const before = points.get(name)
         const isOwn = repository === source.repository
@@ -108,26 +115,27 @@ function eachOnce(found: ReadonlyMap<string, readonly PointSummary[]>, { sources
       }
     }
   const all = [...points.values()]
-  return all.some(({ repositories }) => repositories) ? all.sort((a, b) => byName(a, b)) : all
+  return all.some(({ repositories }) => repositories) ? all.sort((a, b) => compareBySourceAndAge(a, b)) : all
 }
 
-const byName = (a: PointSummary, b: PointSummary): number => (a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1)
+const compareBySourceAndAge = (a: PointSummary, b: PointSummary): number =>
+  a.source === b.source ? -newestFirst(a, b) : a.source < b.source ? -1 : 1
 
 /** Time allowed for a copy after it was due, if the source has no `freshness`. */
 const DEFAULT_COPY_DELAY = '1d'
 
-function copiesStatus(
-  { to, kinds, schedule }: CopyTarget,
+function computeReplicaStatus(
+  { to, kinds, schedule }: ReplicaSettings,
   source: string,
   { repository, freshness = DEFAULT_COPY_DELAY }: SourceConfig,
   found: ReadonlyMap<string, readonly PointSummary[]>,
-): CopiesStatus {
+): ReplicaStatus {
   const pointsIn = (name: string) => (found.get(name) ?? []).filter((point) => point.source === source).sort(newestFirst)
   const points = pointsIn(to)
   const [newest] = points
-  const failed = standingFailures(points).map(({ id }) => id)
-  const since = behindSince(pointsIn(repository), points, kinds)
-  const allowedSeconds = seconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const since = findReplicaLagStart(pointsIn(repository), points, kinds)
+  const allowedSeconds = parseDurationSeconds(freshness) + (schedule ? longestInterval(parseCalendar(schedule.calendar)) : 0)
   return {
     repository: to,
     points: points.length,
@@ -137,7 +145,7 @@ function copiesStatus(
   }
 }
 
-export interface PointPlace extends PublishedManifest {
+export interface OpenedPoint extends PublishedManifest {
   catalog: Catalog
   /** Undefined if the source is not configured. */
   repository: string | undefined
@@ -150,33 +158,38 @@ export interface PointPlace extends PublishedManifest {
  * throws the first error.
  */
 export async function openPoint(
-  { catalog }: Repositories,
+  { catalog }: CatalogProvider,
   config: Config,
   { source, id, repository }: { source: string; id: string; repository?: string | undefined },
-): Promise<PointPlace> {
+): Promise<OpenedPoint> {
   const own = config.sources[source]
-  const all = own ? repositoriesOf(own) : Object.keys(config.repositories).slice(0, 1)
-  const { given, failures } = await firstOf(
-    own ? placesToLook(own, source, repository) : repository === undefined ? all : [repository],
+  const all = own ? listSourceRepositories(own) : Object.keys(config.repositories).slice(0, 1)
+  const { given, failures } = await tryRepositories(
+    own ? selectRepositories(own, source, repository) : repository === undefined ? all : [repository],
     async (place) => {
       const opened = await catalog(place)
       const published = await opened.readManifest(source, id)
-      return { ...published, catalog: opened, repository: own && place, others: await havingIt(all.filter((name) => name !== place)) }
+      return {
+        ...published,
+        catalog: opened,
+        repository: own && place,
+        others: await filterRepositoriesWithPoint(all.filter((name) => name !== place)),
+      }
     },
     () => true,
   )
   if (given) return given
   throw failures[0]?.error
 
-  async function havingIt(names: string[]): Promise<string[]> {
+  async function filterRepositoriesWithPoint(names: string[]): Promise<string[]> {
     const has = await Promise.all(names.map(async (name) => (await catalog(name)).hasManifest(source, id).catch(() => false)))
     return names.filter((_, index) => has[index])
   }
 }
 
 /** Reads the omissions of a recovery point from its manifest. Throws if no repository can provide the manifest. */
-export async function omissionsOf(
-  repositories: Repositories,
+export async function readOmissions(
+  repositories: CatalogProvider,
   config: Config,
   { source, id }: Pick<PointSummary, 'source' | 'id'>,
 ): Promise<Omission[]> {
@@ -184,8 +197,8 @@ export async function omissionsOf(
 }
 
 /** Returns the duration in seconds of the last successful test restore of a recovery point, including its checks. */
-export async function restoreSecondsOf(
-  { catalog }: Repositories,
+export async function readRestoreSeconds(
+  { catalog }: CatalogProvider,
   config: Config,
   { source, id }: PointSummary,
 ): Promise<number | undefined> {

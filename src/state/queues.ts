@@ -4,25 +4,25 @@ import type { Config } from '../config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../contract/vocabulary.ts'
 
 /** A task queue that the configuration requires. */
-export interface Queue {
+export interface RequiredQueue {
   queue: string
   /** The value of `holdfast worker --roles` that serves the queue. */
   roles: string
 }
 
-export interface QueueSeen extends Queue {
+export interface QueueStatus extends RequiredQueue {
   /** The sources that cannot be backed up without a worker on the queue. */
   sources: string[]
   workers: number
 }
 
 /** TASK_QUEUE_TYPE_ACTIVITY in Temporal's protocol. */
-const ACTIVITIES = 2
+const ACTIVITY_QUEUE_TYPE = 2
 /** A worker polls at least once a minute. Temporal keeps listing a dead worker for five minutes. */
 const POLL_AGE_MS = 120_000
 
 /** Returns the task queues that runs of this configuration need. */
-export function queuesOf({ sources, failoverGroups }: Config): Queue[] {
+export function listRequiredQueues({ sources, failoverGroups }: Config): RequiredQueue[] {
   const all = Object.values(sources)
   const hosts = [
     ...all.flatMap(({ host }) => host ?? []),
@@ -37,14 +37,14 @@ export function queuesOf({ sources, failoverGroups }: Config): Queue[] {
 
 /** Counts the workers that polled the queue in the last two minutes. `now` is in epoch milliseconds. */
 export async function countWorkers({ workflowService }: Client, namespace: string, queue: string, now = Date.now()): Promise<number> {
-  const { pollers } = await workflowService.describeTaskQueue({ namespace, taskQueue: { name: queue }, taskQueueType: ACTIVITIES })
+  const { pollers } = await workflowService.describeTaskQueue({ namespace, taskQueue: { name: queue }, taskQueueType: ACTIVITY_QUEUE_TYPE })
   return (pollers ?? []).filter(({ lastAccessTime }) => now - Number(lastAccessTime?.seconds ?? 0) * 1000 < POLL_AGE_MS).length
 }
 
 /** Returns every queue of the configuration with its number of workers. */
-export function inspectQueues(client: Client, config: Config, now: number): Promise<QueueSeen[]> {
+export function inspectQueues(client: Client, config: Config, now: number): Promise<QueueStatus[]> {
   return Promise.all(
-    queuesOf(config).map(async ({ queue, roles }) => {
+    listRequiredQueues(config).map(async ({ queue, roles }) => {
       const sources = Object.entries(config.sources)
         .filter(([, { host }]) => queue === CONTROL_QUEUE || queue === (host === undefined ? DATA_QUEUE : hostQueue(host)))
         .map(([name]) => name)

@@ -1,17 +1,17 @@
 /** The rules of the health verdict: which observations are a reason for concern, and which sources each affects. Pure. */
-import { seconds } from '../core/duration.ts'
-import { plural, span } from '../core/readable.ts'
-import { shellWord } from '../core/shell.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
+import { plural, formatDuration } from '../core/readable.ts'
+import { quoteShellArg } from '../core/shell.ts'
 import { acceptShrinkCommand, describeShrink } from '../core/shrink.ts'
 import { runName } from '../runs/name.ts'
 import { SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
-import { failedRuns, isByHand, placeOf } from './failed-runs.ts'
-import { isReady } from './groups.ts'
-import type { Reason } from './health.ts'
-import { missedText, missesRpo } from './objectives.ts'
+import { failedRuns, isManualRun, getRunSeriesKey } from './failed-runs.ts'
+import { isGroupReady } from './groups.ts'
+import type { HealthReason } from './health.ts'
+import { describeMissedObjective, missesRpo } from './objectives.ts'
 import type { Observations, SourceFacts } from './overview.ts'
 
-type SourceReason = Omit<Reason, 'health'>
+type SourceReason = Omit<HealthReason, 'health'>
 /** `affects` names the sources whose verdict includes the reason. */
 type ScopedReason = SourceReason & { affects: readonly string[] }
 
@@ -19,11 +19,13 @@ type ScopedReason = SourceReason & { affects: readonly string[] }
 const MAX_AGE_MS = 600_000
 /** The newest verified recovery point may be this many times as old as `freshness`. */
 const VERIFICATION_FACTOR = 7
-const LISTED = 3
+const MAX_LISTED_ITEMS = 3
 
-const showRun = (workflowId: string) => `holdfast status --run ${shellWord(workflowId)}`
+const showRun = (workflowId: string) => `holdfast status --run ${quoteShellArg(workflowId)}`
 const listSome = (items: readonly string[], separator: string) =>
-  [...items.slice(0, LISTED), ...(items.length > LISTED ? [`and ${items.length - LISTED} more`] : [])].join(separator)
+  [...items.slice(0, MAX_LISTED_ITEMS), ...(items.length > MAX_LISTED_ITEMS ? [`and ${items.length - MAX_LISTED_ITEMS} more`] : [])].join(
+    separator,
+  )
 
 /** Yields every reason. Only `assessHealth` calls this. `now` is in epoch milliseconds. */
 export function* findReasons(observed: Observations, now: number): Generator<ScopedReason> {
@@ -47,7 +49,12 @@ export function* findReasons(observed: Observations, now: number): Generator<Sco
   if (all.length + observed.groups.length === 0)
     yield { code: 'noSources', text: 'The configuration has no sources', command: 'holdfast init', affects: [] }
   if (now - observedAt > MAX_AGE_MS)
-    yield { code: 'dataOutdated', text: `This state is ${span((now - observedAt) / 1000)} old`, command: 'holdfast status', affects: all }
+    yield {
+      code: 'dataOutdated',
+      text: `This state is ${formatDuration((now - observedAt) / 1000)} old`,
+      command: 'holdfast status',
+      affects: all,
+    }
 }
 
 function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason> {
@@ -68,10 +75,14 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
     yield { ...backUp, code: 'verificationFailed', text: `The verification of ${id} failed`, command: `holdfast show ${source} ${id}` }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'It was never backed up' }
   if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
-  if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${span(ageHours * 3600)} old` }
-  else if (verified && freshness !== undefined && now - Date.parse(verified.at) > VERIFICATION_FACTOR * 1000 * seconds(freshness))
+  if (fresh === false) yield { ...backUp, code: 'backupStale', text: `The newest recovery point is ${formatDuration(ageHours * 3600)} old` }
+  else if (
+    verified &&
+    freshness !== undefined &&
+    now - Date.parse(verified.at) > VERIFICATION_FACTOR * 1000 * parseDurationSeconds(freshness)
+  )
     yield { ...verify, code: 'verificationStale', text: 'The newest recovery points are not verified' }
-  const text = missedText(facts)
+  const text = describeMissedObjective(facts)
   if (!verified || text === undefined) return
   const missed = { code: 'objectiveMissed', text } as const
   if (!missesRpo(facts)) yield { ...missed, command: `holdfast show ${source} ${verified.id}` }
@@ -105,7 +116,7 @@ function* replicaReasons({ source, points, copies = [], notInPrimary }: SourceFa
     const command = `holdfast copy ${source} --to ${repository}`
     if (points > 0 && newest === undefined) yield { code: 'replicaMissing', text: `No recovery point was copied to ${repository}`, command }
     if (staleSince !== undefined) {
-      const text = `The replica ${repository} has been behind for ${span((now - Date.parse(staleSince)) / 1000)}`
+      const text = `The replica ${repository} has been behind for ${formatDuration((now - Date.parse(staleSince)) / 1000)}`
       yield { code: 'replicaStale', text, command }
     }
     for (const id of failed) yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
@@ -154,11 +165,11 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
     yield { code: 'keyCheckFailed', text: 'The last key check could not decrypt some backups', command: showRun(run), run, affects: [] }
   }
   // A person who starts a run sees its failure. A failed scheduled run would go unnoticed.
-  for (const failed of failedRuns(observed).filter((one) => !isByHand(one))) {
+  for (const failed of failedRuns(observed).filter((one) => !isManualRun(one))) {
     const { workflowId: run, about } = failed
     const affects = all.filter((source) => source === about)
     const text = `${runName(failed)} ${failed.outcome === 'failed' ? 'failed' : 'is incomplete'}`
-    yield { code: 'runFailed', subject: placeOf(failed), text, command: showRun(run), run, affects }
+    yield { code: 'runFailed', subject: getRunSeriesKey(failed), text, command: showRun(run), run, affects }
   }
 }
 
@@ -173,7 +184,7 @@ function* scheduleReasons({ schedules }: Observations): Generator<ScopedReason> 
   for (const { schedule, sources, isPaused, blockedBy, missedAt } of schedules.filter(({ isMissing }) => !isMissing)) {
     const about = { subject: schedule, affects: sources }
     if (isPaused) {
-      const command = `temporal schedule toggle --unpause --schedule-id ${shellWord(SCHEDULE_PREFIX + schedule)}`
+      const command = `temporal schedule toggle --unpause --schedule-id ${quoteShellArg(SCHEDULE_PREFIX + schedule)}`
       yield { ...about, code: 'schedulePaused', text: `The schedule ${schedule} is paused`, command }
     } else if (blockedBy !== undefined) {
       const text = `The schedule ${schedule} skips runs because an earlier run has not finished`
@@ -189,7 +200,7 @@ function* groupReasons({ groups }: Observations): Generator<ScopedReason> {
   for (const seen of groups) {
     const { group, checked, failedCheck } = seen
     const about = { subject: group, command: `holdfast readiness ${group}`, affects: [] }
-    const ready = isReady(seen)
+    const ready = isGroupReady(seen)
     if (ready === undefined) yield { ...about, code: 'groupNotChecked', text: `It is unknown whether ${group} is ready for a failover` }
     if (ready !== false) continue
     const detail = failedCheck ? 'the checks failed' : (checked?.failing ?? []).map((one) => `${one.name}: ${one.detail}`).join('; ')

@@ -1,5 +1,5 @@
 /** Estimates the data loss and duration of a restore to a given time. Performs no I/O. */
-import type { Windows } from '../core/planning.ts'
+import type { RecoveryWindows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 
@@ -14,10 +14,10 @@ export interface RecoveryPlan {
   command: string
 }
 
-export interface Recoverable {
+export interface RecoveryPlanInput {
   source: string
   points: readonly PointSummary[]
-  windows?: Windows | undefined
+  windows?: RecoveryWindows | undefined
   restoreSeconds?: number | undefined
 }
 
@@ -25,7 +25,10 @@ export interface Recoverable {
  * Plans a restore to `moment` (ISO 8601). Uses point-in-time recovery if the WAL covers that time. Otherwise uses the newest earlier
  * recovery point, and prefers a verified one. Returns undefined if neither exists.
  */
-export function recoveryPlan({ source, points, windows, restoreSeconds }: Recoverable, moment: string): RecoveryPlan | undefined {
+export function planRecoveryToTime(
+  { source, points, windows, restoreSeconds }: RecoveryPlanInput,
+  moment: string,
+): RecoveryPlan | undefined {
   const at = Date.parse(moment)
   const before = points.filter(({ createdAt }) => Date.parse(createdAt) <= at).toSorted(newestFirst)
   const time = restoreSeconds === undefined ? {} : { restore_seconds: restoreSeconds }
@@ -40,5 +43,5 @@ export function recoveryPlan({ source, points, windows, restoreSeconds }: Recove
   return { restores_to: point.createdAt, lost_seconds, ...time, verified: point.good, command: `holdfast restore ${source} ${point.id}` }
 }
 
-const isInWindow = (known: Windows | undefined, at: number): boolean =>
+const isInWindow = (known: RecoveryWindows | undefined, at: number): boolean =>
   known?.windows.some(({ alone, from, to }) => !alone && Date.parse(from.time) <= at && at <= Date.parse(to.time)) === true

@@ -1,11 +1,11 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { lastDue } from '../core/last-due.ts'
-import { parseDates, parseSpan, stateAt } from '../core/windows.ts'
+import { findLastDueTime } from '../core/last-due.ts'
+import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/windows.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 
-export interface ScheduleSeen {
+export interface ScheduleStatus {
   /** The name of a source, set or failover group and of the task, such as `orders/full`. */
   schedule: string
   /** The sources that the schedule works on. */
@@ -23,31 +23,31 @@ export interface ScheduleSeen {
 const GRACE_MS = 3_600_000
 /** A skipped backup is reported as soon as the jitter of its schedule has passed. */
 const BACKUP_GRACE_MS = 60_000
-const BACKUPS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
+const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 'backupSet']
 
 /** Returns the status of every configured schedule. `summaries` is Temporal's schedule listing, and `now` is in epoch milliseconds. */
-export async function lookAtSchedules(
+export async function inspectSchedules(
   client: Pick<Client, 'schedule'>,
   config: Config,
-  there: readonly ScheduleSummary[],
+  summaries: readonly ScheduleSummary[],
   now: number,
-): Promise<ScheduleSeen[]> {
-  const found = new Map(there.map((one) => [one.scheduleId, one]))
-  const [dueAt, backupDueAt] = [createDue(now - GRACE_MS), createDue(now - BACKUP_GRACE_MS)]
+): Promise<ScheduleStatus[]> {
+  const found = new Map(summaries.map((one) => [one.scheduleId, one]))
+  const [dueAt, backupDueAt] = [createLastDueLookup(now - GRACE_MS), createLastDueLookup(now - BACKUP_GRACE_MS)]
   return Promise.all(
-    planSchedules(config).map(async (wanted): Promise<ScheduleSeen> => {
-      const seen = { schedule: wanted.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, wanted) }
-      const due = dueAt(wanted)
-      const lastDueAt = BACKUPS.includes(wanted.workflowType) ? backupDueAt(wanted) : due
-      const listed = found.get(wanted.id)
+    planSchedules(config).map(async (desired): Promise<ScheduleStatus> => {
+      const seen = { schedule: desired.id.slice(SCHEDULE_PREFIX.length), sources: scheduledSources(config, desired) }
+      const due = dueAt(desired)
+      const lastDueAt = BACKUP_WORKFLOWS.includes(desired.workflowType) ? backupDueAt(desired) : due
+      const listed = found.get(desired.id)
       if (listed && !listed.state.paused && ranSince(listed, lastDueAt)) return seen
       // The listing is cheap but lags behind, so a problem is confirmed with the schedule itself.
-      const described = await describeSchedule(client, wanted.id)
+      const described = await describeSchedule(client, desired.id)
       if (!described) return { ...seen, isMissing: true, ...missedAt(due) }
       const { state, info } = described
       const running = info.runningActions[0]?.workflow.workflowId
       const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
-      if (isSkipping && !state.paused && waitsForWindow(config, wanted, lastDueAt)) return seen
+      if (isSkipping && !state.paused && waitsForWindow(config, desired, lastDueAt)) return seen
       return {
         ...seen,
         ...(state.paused && { isPaused: true }),
@@ -90,15 +90,15 @@ function waitsForWindow({ sources }: Config, { workflowType, input }: DesiredSch
   const windows = sources[input['source'] ?? '']?.windows
   if (!windows || due === undefined || !['backup', 'backupWhenDue'].includes(workflowType)) return false
   const { open, closed, timezone } = windows
-  return !stateAt({ open: open.map(parseSpan), closed: closed.map(parseDates), timezone }, new Date(due)).open
+  return !getWindowState({ open: open.map(parseWeeklyWindow), closed: closed.map(parseDateRange), timezone }, new Date(due)).open
 }
 
 /** Returns a function that computes the last due time of a schedule. Results are cached, because most sources share a few calendars. */
-function createDue(now: number): (schedule: DesiredSchedule) => number | undefined {
+function createLastDueLookup(now: number): (schedule: DesiredSchedule) => number | undefined {
   const known = new Map<string, number | undefined>()
   return ({ calendar, timezone }) => {
     const key = `${calendar.comment} ${timezone}`
-    if (!known.has(key)) known.set(key, lastDue(calendar, timezone, now))
+    if (!known.has(key)) known.set(key, findLastDueTime(calendar, timezone, now))
     return known.get(key)
   }
 }

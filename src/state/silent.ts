@@ -1,24 +1,27 @@
 /** Repositories that do not answer: they hide nothing of the others, and what depends on them alone is unknown. */
-import { repositoriesOf } from '../config/copies.ts'
+import { listSourceRepositories } from '../config/copies.ts'
 import type { Config } from '../config/schema.ts'
 import { messageOf } from '../core/errors.ts'
 import type { LogDrivers } from './log-gaps.ts'
-import type { Repositories } from './points.ts'
+import type { CatalogProvider } from './points.ts'
 
 /** The error message of each unreachable repository, by name. */
-export type Silent = ReadonlyMap<string, string>
+export type UnreachableRepositories = ReadonlyMap<string, string>
 
 /** Returns true if all repositories of the source are unreachable. */
-export const isUnknown = (config: Config, silent: Silent, source: string): boolean => {
+export const isSourceUnknown = (config: Config, silent: UnreachableRepositories, source: string): boolean => {
   const own = config.sources[source]
-  return own !== undefined && repositoriesOf(own).every((name) => silent.has(name))
+  return own !== undefined && listSourceRepositories(own).every((name) => silent.has(name))
 }
 
 /**
  * Wraps the repositories so that an unreachable repository appears empty and is recorded in `silent`. The other repositories can then still
  * be reported.
  */
-export function tolerant({ catalog, repositoryDriver }: Repositories & LogDrivers, silent: Map<string, string>): Repositories & LogDrivers {
+export function tolerateUnreachable(
+  { catalog, repositoryDriver }: CatalogProvider & LogDrivers,
+  silent: Map<string, string>,
+): CatalogProvider & LogDrivers {
   return {
     repositoryDriver,
     async catalog(name) {

@@ -1,10 +1,10 @@
 /** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
-import { bytesOf, seconds } from '../core/duration.ts'
+import { parseSizeBytes, parseDurationSeconds } from '../core/duration.ts'
 import type { PointKind } from '../core/ids.ts'
 import { newestFirst } from '../core/points.ts'
-import { standingFailures } from '../core/proofs.ts'
+import { findUnclearedFailures } from '../core/proofs.ts'
 import type { PointSummary } from '../core/records.ts'
-import { bytes } from '../core/readable.ts'
+import { formatBytes } from '../core/readable.ts'
 import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
 
 /** Statistics of a source. The field names follow the conventions of other backup systems. */
@@ -22,14 +22,14 @@ export interface SourceStats {
   alerts: string[]
 }
 
-export interface Thresholds {
+export interface AlertThresholds {
   freshness?: string | undefined
   sizeLimit?: string | undefined
   autoVerify?: boolean | undefined
 }
 
 /** Computes the statistics for the recovery points of one source. `now` is in epoch milliseconds. */
-export function statsOf(points: readonly PointSummary[], thresholds: Thresholds = {}, now = Date.now()): SourceStats {
+export function computeSourceStats(points: readonly PointSummary[], thresholds: AlertThresholds = {}, now = Date.now()): SourceStats {
   const times = points.map(({ createdAt }) => new Date(createdAt).toISOString().replace('.000Z', 'Z')).sort()
   const by_type: Record<string, number> = {}
   for (const { kind } of points) by_type[kind] = (by_type[kind] ?? 0) + 1
@@ -44,15 +44,15 @@ export function statsOf(points: readonly PointSummary[], thresholds: Thresholds 
     verified_count,
     unverified_count: points.length - verified_count,
   }
-  const failed = standingFailures(points).map(({ id }) => `The verification of ${id} failed`)
-  return { ...stats, alerts: [...alertsOf(stats, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)] }
+  const failed = findUnclearedFailures(points).map(({ id }) => `The verification of ${id} failed`)
+  return { ...stats, alerts: [...thresholdAlerts(stats, thresholds, now), ...failed, ...shrinkAlerts(points), ...growthAlerts(points)] }
 }
 
-const CHANGED = 0.5
+const GROWTH_ALERT_RATIO = 0.5
 /** Relative growth is not meaningful below this size. */
 const SMALL_BYTES = 1_000_000
 /** Kinds without growth alerts. Incremental and differential sizes depend on the write volume, and the others are taken irregularly. */
-const UNEVEN: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
+const IRREGULAR_KINDS: readonly PointKind[] = ['incremental', 'differential', 'pre_restore', 'adopted']
 
 function shrinkAlerts(points: readonly PointSummary[]): string[] {
   const shrink = findUnacceptedShrink(points)
@@ -61,27 +61,28 @@ function shrinkAlerts(points: readonly PointSummary[]): string[] {
 
 /** Compares the size of the newest recovery point of each kind with its predecessor. */
 function growthAlerts(points: readonly PointSummary[]): string[] {
-  const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !UNEVEN.includes(kind)))
+  const kinds = new Set(points.map(({ kind }) => kind).filter((kind) => !IRREGULAR_KINDS.includes(kind)))
   return [...kinds].flatMap((kind) => {
     const [newest, ...older] = points.filter((point) => point.kind === kind).sort(newestFirst)
     const before = older.find(({ id }) => id !== newest?.id)
     if (!newest || !before || before.sizeBytes < SMALL_BYTES) return []
-    if (newest.sizeBytes - before.sizeBytes <= before.sizeBytes * CHANGED) return []
+    if (newest.sizeBytes - before.sizeBytes <= before.sizeBytes * GROWTH_ALERT_RATIO) return []
     return [
-      `Backup size changed more than ${CHANGED * 100}%: ${newest.id} has ${bytes(newest.sizeBytes)}, ${before.id} had ${bytes(before.sizeBytes)}`,
+      `Backup size changed more than ${GROWTH_ALERT_RATIO * 100}%: ${newest.id} has ${formatBytes(newest.sizeBytes)}, ${before.id} had ${formatBytes(before.sizeBytes)}`,
     ]
   })
 }
 
 const GB = 1024 ** 3
 
-function alertsOf(stats: Omit<SourceStats, 'alerts'>, { freshness, sizeLimit, autoVerify }: Thresholds, now: number): string[] {
+function thresholdAlerts(stats: Omit<SourceStats, 'alerts'>, { freshness, sizeLimit, autoVerify }: AlertThresholds, now: number): string[] {
   const { newest_backup: newest, unverified_count: unverified, total_stored_bytes: stored } = stats
   const alerts: string[] = []
-  if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > seconds(freshness)))
-    alerts.push(`No backup in ${seconds(freshness) / 3600} hours!`)
+  if (freshness !== undefined && (newest === null || (now - Date.parse(newest)) / 1000 > parseDurationSeconds(freshness)))
+    alerts.push(`No backup in ${parseDurationSeconds(freshness) / 3600} hours!`)
   // Without automatic verification, unverified recovery points are expected.
   if (autoVerify && unverified > 0) alerts.push(`${unverified} unverified backups`)
-  if (sizeLimit !== undefined && stored > bytesOf(sizeLimit)) alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)
+  if (sizeLimit !== undefined && stored > parseSizeBytes(sizeLimit))
+    alerts.push(`Backup size ${(stored / GB).toFixed(2)}GB exceeds threshold`)
   return alerts
 }

@@ -2,16 +2,16 @@
  * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery objectives. Performs no
  * I/O.
  */
-import { seconds } from '../core/duration.ts'
-import type { Windows } from '../core/planning.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
+import type { RecoveryWindows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
-import { standingFailures } from '../core/proofs.ts'
+import { findUnclearedFailures } from '../core/proofs.ts'
 import type { PointSummary, Shrink } from '../core/records.ts'
 import { findUnacceptedShrink } from '../core/shrink.ts'
-import type { Standing } from './objectives.ts'
+import type { ObjectiveStatus } from './objectives.ts'
 
 /** The status of one source. `newest` and `newestGood` are the IDs of the newest and the newest verified recovery point. */
-export interface SourceStatus extends Standing {
+export interface SourceStatus extends ObjectiveStatus {
   source: string
   points: number
   newest?: string
@@ -23,15 +23,15 @@ export interface SourceStatus extends Standing {
   shrink?: Shrink
   /** Absent if the source has no `freshness` setting. */
   fresh?: boolean
-  window?: Windows
+  window?: RecoveryWindows
   windowProblem?: string
 }
 
-export function statusOf(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
+export function computeSourceStatus(source: string, all: readonly PointSummary[], freshness?: string, now = Date.now()): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = points[0]
   const good = points.find((point) => point.good)
-  const failed = standingFailures(points).map(({ id }) => id)
+  const failed = findUnclearedFailures(points).map(({ id }) => id)
   const shrink = findUnacceptedShrink(points)
   const age = newest && (now - Date.parse(newest.createdAt)) / 1000
   return {
@@ -42,6 +42,6 @@ export function statusOf(source: string, all: readonly PointSummary[], freshness
     ...(good && { newestGood: good.id }),
     ...(failed.length > 0 && { failed }),
     ...(shrink && { shrink }),
-    ...(freshness !== undefined && { fresh: age !== undefined && age <= seconds(freshness) }),
+    ...(freshness !== undefined && { fresh: age !== undefined && age <= parseDurationSeconds(freshness) }),
   }
 }

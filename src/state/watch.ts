@@ -2,7 +2,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 
 /** A cached value that all readers share. It is refreshed in the background while it has listeners. */
-export interface Watched<T> {
+export interface RefreshingCache<T> {
   /** Returns the cached value. Waits for a refresh if the value is missing or expired, and waits briefly if a refresh is merely due. */
   read(): Promise<T>
   /** Calls the listener after each refresh. Returns a function that unsubscribes. */
@@ -13,13 +13,13 @@ export interface Watched<T> {
 }
 
 /** The pause between refreshes is this multiple of the duration of a refresh, so that slow reads are rare. */
-const REST = 20
-const LONGEST_REST_MS = 300_000
+const PAUSE_FACTOR = 20
+const MAX_PAUSE_MS = 300_000
 /** A value expires after this many pauses. */
-const OLD = 4
+const EXPIRY_FACTOR = 4
 
 /** How long a reader waits for a refresh before it receives the previous value. */
-const PATIENCE_MS = 2_000
+const MAX_REFRESH_WAIT_MS = 2_000
 
 /**
  * Creates a cache around `load`.
@@ -27,24 +27,28 @@ const PATIENCE_MS = 2_000
  * @param everyMs - The minimum pause between refreshes.
  * @param isComplete - If it returns false, for example while a server starts, the next refresh follows after the minimum pause.
  */
-export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhole: (state: T) => boolean = () => true): Watched<T> {
+export function createRefreshingCache<T>(
+  load: () => Promise<T>,
+  everyMs: number,
+  isComplete: (state: T) => boolean = () => true,
+): RefreshingCache<T> {
   const listeners = new Set<(state: T) => void>()
   let last: { state: T; at: number; begun: number } | undefined
   let changedAt = 0
-  let looking: Promise<T> | undefined
+  let pendingRefresh: Promise<T> | undefined
   let timer: NodeJS.Timeout | undefined
-  let restMs = everyMs
+  let pauseMs = everyMs
   let tookMs = 0
 
-  const lookNow = async (): Promise<T> => {
+  const refresh = async (): Promise<T> => {
     const started = Date.now()
     try {
-      const state = await look()
+      const state = await load()
       last = { state, at: Date.now(), begun: started }
       // Use the faster of the last two refreshes. The first one reads everything, often while the machine is still starting.
       const usualMs = Math.min(tookMs, last.at - started)
       tookMs = last.at - started
-      restMs = isWhole(state) ? Math.min(LONGEST_REST_MS, Math.max(everyMs, REST * usualMs)) : everyMs
+      pauseMs = isComplete(state) ? Math.min(MAX_PAUSE_MS, Math.max(everyMs, PAUSE_FACTOR * usualMs)) : everyMs
       for (const listener of listeners) listener(state)
       return state
     } catch (error) {
@@ -53,32 +57,32 @@ export function createWatched<T>(look: () => Promise<T>, everyMs: number, isWhol
       throw error
     }
   }
-  const lookOnce = () => {
-    looking ??= lookNow().finally(() => {
-      looking = undefined
+  const refreshShared = () => {
+    pendingRefresh ??= refresh().finally(() => {
+      pendingRefresh = undefined
     })
-    return looking
+    return pendingRefresh
   }
-  const again = () => {
+  const scheduleRefresh = () => {
     clearTimeout(timer)
-    if (listeners.size > 0) timer = setTimeout(() => void lookOnce().then(again, again), restMs)
+    if (listeners.size > 0) timer = setTimeout(() => void refreshShared().then(scheduleRefresh, scheduleRefresh), pauseMs)
   }
   return {
     async read() {
       const age = last === undefined ? Number.POSITIVE_INFINITY : Date.now() - last.at
       const isOutdated = () => last !== undefined && last.begun < changedAt
-      if (!last || isOutdated() || age > OLD * restMs) {
-        const state = await lookOnce()
+      if (!last || isOutdated() || age > EXPIRY_FACTOR * pauseMs) {
+        const state = await refreshShared()
         // The shared refresh may have started before the invalidation.
-        return isOutdated() ? lookOnce() : state
+        return isOutdated() ? refreshShared() : state
       }
       const { state } = last
       // Most refreshes are fast, so a short wait usually avoids returning a stale value.
-      return age > restMs ? Promise.race([lookOnce(), delay(PATIENCE_MS, state, { ref: false })]) : state
+      return age > pauseMs ? Promise.race([refreshShared(), delay(MAX_REFRESH_WAIT_MS, state, { ref: false })]) : state
     },
     watch(listener) {
       listeners.add(listener)
-      if (listeners.size === 1) again()
+      if (listeners.size === 1) scheduleRefresh()
       return () => void listeners.delete(listener)
     },
     expire(since) {

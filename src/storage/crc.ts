@@ -9,12 +9,12 @@ export function encodeCrc32(value: number): string {
 }
 
 /** Returns the CRC32 in the form that stores use: the big-endian value in base64. */
-export function crc32Of(bytes: Buffer): string {
+export function computeCrc32(bytes: Buffer): string {
   return encodeCrc32(crc32(bytes))
 }
 
 /** Consumes a stream and returns its size in bytes and its CRC32. */
-export async function measure(stream: Readable): Promise<{ size: number; crc32: string }> {
+export async function measureStream(stream: Readable): Promise<{ size: number; crc32: string }> {
   let size = 0
   let value = 0
   for await (const chunk of stream as AsyncIterable<Buffer>) {

@@ -1,7 +1,7 @@
 /** Errors of the file system, as errors of a store. */
 import { ERRORS, type ErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 
-const CODES: Record<string, ErrorCode> = {
+const CODE_BY_ERRNO: Record<string, ErrorCode> = {
   EACCES: 'STORE_DENIED',
   EPERM: 'STORE_DENIED',
   EROFS: 'STORE_DENIED',
@@ -16,15 +16,15 @@ const CODES: Record<string, ErrorCode> = {
   EMLINK: 'STORE_UNSUPPORTED',
 }
 
-export function hasCode(error: unknown, ...codes: string[]): boolean {
+export function hasErrnoCode(error: unknown, ...codes: string[]): boolean {
   return error instanceof Error && 'code' in error && codes.includes(String(error.code))
 }
 
 /** Converts a file system error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError` unchanged. */
-export function folderProblem(error: unknown, action: string, object: string, next?: string): unknown {
+export function toFolderStoreError(error: unknown, action: string, object: string, next?: string): unknown {
   if (error instanceof HoldfastError || (error instanceof Error && error.name === 'AbortError')) return error
-  const found = Object.keys(CODES).find((name) => hasCode(error, name))
-  const code = found ? (CODES[found] as ErrorCode) : 'STORE_UNREACHABLE'
+  const found = Object.keys(CODE_BY_ERRNO).find((name) => hasErrnoCode(error, name))
+  const code = found ? (CODE_BY_ERRNO[found] as ErrorCode) : 'STORE_UNREACHABLE'
   return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, {
     object,
     cause: error,

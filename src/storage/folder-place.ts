@@ -3,10 +3,10 @@ import { randomBytes } from 'node:crypto'
 import { link, mkdir, readdir, rename, rm, stat } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { syncFolder, writeSynced } from './durable.ts'
-import { hasCode } from './folder-errors.ts'
+import { hasErrnoCode } from './folder-errors.ts'
 
 /** Moves complete files to their final path atomically and durably. With `ifAbsent`, an existing file is kept. */
-export interface Placer {
+export interface FilePublisher {
   /** Writes the bytes to a staging file and publishes that file. */
   write(target: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
   /** Publishes a file that is already synced. With `ifAbsent`, it uses a hard link, so the staging path remains. */
@@ -16,29 +16,29 @@ export interface Placer {
 }
 
 /** The staging directory in the root. It cannot collide with an object, because keys cannot start with a dot. */
-export const UPLOADS = '.uploads'
-const PREFIX = 'put-'
+export const STAGING_DIR = '.uploads'
+const STAGING_FILE_PREFIX = 'put-'
 const STALE_MS = 24 * 3600 * 1000
 
-export function createPlacer(root: string): Placer {
-  const aside = join(root, UPLOADS)
+export function createFilePublisher(root: string): FilePublisher {
+  const stagingDir = join(root, STAGING_DIR)
 
-  const place: Placer['place'] = async (file, target, options) => {
+  const place: FilePublisher['place'] = async (file, target, options) => {
     for (;;) {
       // Throws if the repository was removed. Otherwise, `publishFile` would create its directory again.
       await stat(file)
       try {
-        return await placeOnce(root, file, target, options)
+        return await publishFile(root, file, target, options)
       } catch (error) {
         // A concurrent delete may have removed the empty parent directory. Retry in that case.
-        if (!hasCode(error, 'ENOENT')) throw error
+        if (!hasErrnoCode(error, 'ENOENT')) throw error
       }
     }
   }
 
-  const write: Placer['write'] = async (target, body, options) => {
-    await mkdir(aside, { recursive: true })
-    const file = join(aside, `${PREFIX}${randomBytes(8).toString('hex')}`)
+  const write: FilePublisher['write'] = async (target, body, options) => {
+    await mkdir(stagingDir, { recursive: true })
+    const file = join(stagingDir, `${STAGING_FILE_PREFIX}${randomBytes(8).toString('hex')}`)
     try {
       await writeSynced(file, body, 0o640)
       return await place(file, target, options)
@@ -48,32 +48,32 @@ export function createPlacer(root: string): Placer {
   }
 
   const sweep = async () => {
-    for (const name of await readdir(aside).catch(() => [])) {
-      if (!name.startsWith(PREFIX)) continue
-      const found = await stat(join(aside, name)).catch(() => undefined)
-      if (found && Date.now() - found.mtimeMs > STALE_MS) await rm(join(aside, name), { force: true })
+    for (const name of await readdir(stagingDir).catch(() => [])) {
+      if (!name.startsWith(STAGING_FILE_PREFIX)) continue
+      const found = await stat(join(stagingDir, name)).catch(() => undefined)
+      if (found && Date.now() - found.mtimeMs > STALE_MS) await rm(join(stagingDir, name), { force: true })
     }
   }
 
   return { write, place, sweep }
 }
 
-async function placeOnce(root: string, file: string, target: string, { ifAbsent }: { ifAbsent: boolean }): Promise<'created' | 'exists'> {
-  await makeFolders(root, dirname(target))
+async function publishFile(root: string, file: string, target: string, { ifAbsent }: { ifAbsent: boolean }): Promise<'created' | 'exists'> {
+  await createSyncedFolders(root, dirname(target))
   try {
     await (ifAbsent ? link(file, target) : rename(file, target))
   } catch (error) {
-    if (ifAbsent && hasCode(error, 'EEXIST')) return 'exists'
+    if (ifAbsent && hasErrnoCode(error, 'EEXIST')) return 'exists'
     throw error
   }
   // ENOENT means that the published file was already deleted again, which is not a write failure.
   await syncFolder(dirname(target)).catch((error: unknown) => {
-    if (!hasCode(error, 'ENOENT')) throw error
+    if (!hasErrnoCode(error, 'ENOENT')) throw error
   })
   return 'created'
 }
 
-async function makeFolders(root: string, dir: string): Promise<void> {
+async function createSyncedFolders(root: string, dir: string): Promise<void> {
   const first = await mkdir(dir, { recursive: true })
   if (first === undefined) return
   for (let at = dir; at.startsWith(root); at = dirname(at)) {

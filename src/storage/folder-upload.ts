@@ -3,58 +3,60 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { mkdir, open, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { measure } from './crc.ts'
-import { folderProblem, hasCode } from './folder-errors.ts'
+import { measureStream } from './crc.ts'
+import { toFolderStoreError, hasErrnoCode } from './folder-errors.ts'
 import { writeSynced } from './durable.ts'
-import { type Placer, UPLOADS } from './folder-place.ts'
+import { type FilePublisher, STAGING_DIR } from './folder-place.ts'
 import { compareKeys } from './keys.ts'
-import { conflict, unlike, uploadGone } from './problems.ts'
-import type { PendingUpload, Upload } from './store.ts'
+import { objectExistsError, uploadMismatchError, uploadNotFoundError } from './problems.ts'
+import type { PendingUpload, MultipartUpload } from './store.ts'
 
-const ABOUT = 'upload.json'
-const ID = /^[0-9]{13}-[0-9a-f]{16}$/
+const UPLOAD_METADATA_FILE = 'upload.json'
+const UPLOAD_ID_PATTERN = /^[0-9]{13}-[0-9a-f]{16}$/
 
 /** Multipart uploads. Parts are staged as files, then concatenated and linked to the object's path. */
-export interface Uploads {
-  start(key: string, target: string): Promise<Upload>
+export interface FolderUploads {
+  start(key: string, target: string): Promise<MultipartUpload>
   pending(prefix: string): AsyncIterable<PendingUpload>
   abort(id: string): Promise<void>
 }
 
-export function createUploads(root: string, store: string, placer: Placer): Uploads {
-  const aside = join(root, UPLOADS)
+export function createFolderUploads(root: string, store: string, publisher: FilePublisher): FolderUploads {
+  const stagingDir = join(root, STAGING_DIR)
   const abort = async (id: string) => {
-    if (ID.test(id)) await rm(join(aside, id), { recursive: true, force: true })
+    if (UPLOAD_ID_PATTERN.test(id)) await rm(join(stagingDir, id), { recursive: true, force: true })
   }
   return {
     abort,
 
     async start(key, target) {
       const id = `${Date.now()}-${randomBytes(8).toString('hex')}`
-      const dir = join(aside, id)
+      const dir = join(stagingDir, id)
       try {
         await mkdir(dir, { recursive: true })
-        await writeSynced(join(dir, ABOUT), Buffer.from(JSON.stringify({ key, started: new Date().toISOString() })), 0o640)
+        await writeSynced(join(dir, UPLOAD_METADATA_FILE), Buffer.from(JSON.stringify({ key, started: new Date().toISOString() })), 0o640)
       } catch (error) {
-        throw folderProblem(error, 'start an upload of', key)
+        throw toFolderStoreError(error, 'start an upload of', key)
       }
-      return createUpload({ key, id, dir, target, store, placer, abort })
+      return createUpload({ key, id, dir, target, store, placer: publisher, abort })
     },
 
     async *pending(prefix) {
-      await placer.sweep()
-      const names = await readdir(aside).catch((error: unknown) => {
-        if (hasCode(error, 'ENOENT')) return []
-        throw folderProblem(error, 'list uploads of', prefix)
+      await publisher.sweep()
+      const names = await readdir(stagingDir).catch((error: unknown) => {
+        if (hasErrnoCode(error, 'ENOENT')) return []
+        throw toFolderStoreError(error, 'list uploads of', prefix)
       })
-      const found = await Promise.all(names.filter((name) => ID.test(name)).map((id) => about(join(aside, id), id)))
+      const found = await Promise.all(
+        names.filter((name) => UPLOAD_ID_PATTERN.test(name)).map((id) => readPendingUpload(join(stagingDir, id), id)),
+      )
       yield* found.flatMap((upload) => (upload?.key.startsWith(prefix) ? [upload] : [])).sort((a, b) => compareKeys(a.key, b.key))
     },
   }
 }
 
-async function about(dir: string, id: string): Promise<PendingUpload | undefined> {
-  const text = await readFile(join(dir, ABOUT), 'utf8').catch(() => undefined)
+async function readPendingUpload(dir: string, id: string): Promise<PendingUpload | undefined> {
+  const text = await readFile(join(dir, UPLOAD_METADATA_FILE), 'utf8').catch(() => undefined)
   if (text) {
     const { key, started } = JSON.parse(text) as { key: string; started: string }
     return { key, id, started: new Date(started) }
@@ -70,18 +72,18 @@ interface UploadContext {
   dir: string
   target: string
   store: string
-  placer: Placer
+  placer: FilePublisher
   abort(id: string): Promise<void>
 }
 
-function createUpload({ key, id, dir, target, store, placer, abort }: UploadContext): Upload {
+function createUpload({ key, id, dir, target, store, placer, abort }: UploadContext): MultipartUpload {
   const parts = new Set<number>()
   const partFile = (number: number) => join(dir, `part-${number}`)
   const whole = join(dir, 'whole')
   let joined: { size: number; crc32: string } | undefined
 
   const failed = (error: unknown, action: string) =>
-    hasCode(error, 'ENOENT') ? uploadGone(store, key, error) : folderProblem(error, action, key)
+    hasErrnoCode(error, 'ENOENT') ? uploadNotFoundError(store, key, error) : toFolderStoreError(error, action, key)
 
   return {
     key,
@@ -102,8 +104,8 @@ function createUpload({ key, id, dir, target, store, placer, abort }: UploadCont
     async complete(sent) {
       try {
         joined ??= await joinParts([...parts].sort((a, b) => a - b).map(partFile), whole)
-        if (joined.size !== sent.size || joined.crc32 !== sent.crc32) throw unlike(key, joined, sent)
-        if ((await placer.place(whole, target, { ifAbsent: true })) === 'exists') throw conflict(key)
+        if (joined.size !== sent.size || joined.crc32 !== sent.crc32) throw uploadMismatchError(key, joined, sent)
+        if ((await placer.place(whole, target, { ifAbsent: true })) === 'exists') throw objectExistsError(key)
         const { size, mtime } = await stat(target)
         await abort(id)
         return { key, size, modified: mtime }
@@ -134,5 +136,5 @@ async function joinParts(files: string[], whole: string): Promise<{ size: number
   } finally {
     await handle.close()
   }
-  return measure(createReadStream(whole))
+  return measureStream(createReadStream(whole))
 }

@@ -7,12 +7,12 @@
 import { createReadStream } from 'node:fs'
 import { open, rm, rmdir, stat } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { folderProblem, hasCode } from './folder-errors.ts'
+import { toFolderStoreError, hasErrnoCode } from './folder-errors.ts'
 import { listFiles } from './folder-list.ts'
-import { createPlacer } from './folder-place.ts'
-import { createUploads } from './folder-upload.ts'
-import { checkKey } from './keys.ts'
-import { notFound } from './problems.ts'
+import { createFilePublisher } from './folder-place.ts'
+import { createFolderUploads } from './folder-upload.ts'
+import { validateObjectKey } from './keys.ts'
+import { objectNotFoundError } from './problems.ts'
 import type { Store } from './store.ts'
 
 /** Opens the store. The directory must exist, so that an unmounted disk is not silently replaced by a new, empty repository. */
@@ -20,12 +20,17 @@ export async function createFolderStore(path: string): Promise<Store> {
   const root = resolve(path)
   const name = `folder:${root}`
   await stat(root).catch((error: unknown) => {
-    throw folderProblem(error, 'open', root, 'mount the disk that holds it. To create a new repository: holdfast repository init <name>')
+    throw toFolderStoreError(
+      error,
+      'open',
+      root,
+      'mount the disk that holds it. To create a new repository: holdfast repository init <name>',
+    )
   })
-  const placer = createPlacer(root)
-  const uploads = createUploads(root, name, placer)
+  const publisher = createFilePublisher(root)
+  const uploads = createFolderUploads(root, name, publisher)
   const pathOf = (key: string) => {
-    checkKey(key)
+    validateObjectKey(key)
     return join(root, key)
   }
 
@@ -34,8 +39,8 @@ export async function createFolderStore(path: string): Promise<Store> {
       const found = await stat(pathOf(key))
       return found.isFile() ? { key, size: found.size, modified: found.mtime } : undefined
     } catch (error) {
-      if (hasCode(error, 'ENOENT', 'ENOTDIR')) return undefined
-      throw folderProblem(error, 'read', key)
+      if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return undefined
+      throw toFolderStoreError(error, 'read', key)
     }
   }
 
@@ -47,17 +52,17 @@ export async function createFolderStore(path: string): Promise<Store> {
 
     async get(key, { signal, start = 0 } = {}) {
       const file = await open(pathOf(key)).catch((error: unknown) => {
-        throw hasCode(error, 'ENOENT', 'ENOTDIR') ? notFound(name, key, error) : folderProblem(error, 'read', key)
+        throw hasErrnoCode(error, 'ENOENT', 'ENOTDIR') ? objectNotFoundError(name, key, error) : toFolderStoreError(error, 'read', key)
       })
       if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
       await file.close()
-      throw notFound(name, key)
+      throw objectNotFoundError(name, key)
     },
 
     async put(key, body, { ifAbsent }) {
       const target = pathOf(key)
-      return placer.write(target, body, { ifAbsent }).catch((error: unknown) => {
-        throw folderProblem(error, 'write', key)
+      return publisher.write(target, body, { ifAbsent }).catch((error: unknown) => {
+        throw toFolderStoreError(error, 'write', key)
       })
     },
 
@@ -70,10 +75,10 @@ export async function createFolderStore(path: string): Promise<Store> {
       try {
         await rm(target)
       } catch (error) {
-        if (hasCode(error, 'ENOENT', 'ENOTDIR')) return 'absent'
-        throw folderProblem(error, 'delete', key)
+        if (hasErrnoCode(error, 'ENOENT', 'ENOTDIR')) return 'absent'
+        throw toFolderStoreError(error, 'delete', key)
       }
-      await removeEmpty(root, dirname(target))
+      await removeEmptyParents(root, dirname(target))
       return 'deleted'
     },
 
@@ -81,13 +86,13 @@ export async function createFolderStore(path: string): Promise<Store> {
   }
 }
 
-async function removeEmpty(root: string, dir: string): Promise<void> {
+async function removeEmptyParents(root: string, dir: string): Promise<void> {
   for (let at = dir; at.startsWith(`${root}/`); at = dirname(at)) {
     try {
       await rmdir(at)
     } catch (error) {
-      if (hasCode(error, 'ENOTEMPTY', 'EEXIST', 'ENOENT')) return
-      throw folderProblem(error, 'delete', at)
+      if (hasErrnoCode(error, 'ENOTEMPTY', 'EEXIST', 'ENOENT')) return
+      throw toFolderStoreError(error, 'delete', at)
     }
   }
 }

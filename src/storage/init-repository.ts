@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import type { RepositoryConfig } from '../config/schema.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { syncFolder, writeSynced } from './durable.ts'
-import { folderProblem, hasCode } from './folder-errors.ts'
+import { toFolderStoreError, hasErrnoCode } from './folder-errors.ts'
 import { openUnguardedStore } from './open.ts'
 import { encodeRepositoryId, REPOSITORY_ID_KEY, readRepositoryId } from './repository-id.ts'
 
@@ -49,6 +49,6 @@ async function initFolder(path: string, id: string): Promise<void> {
     await chmod(file, 0o644)
     await syncFolder(path)
   } catch (error) {
-    if (!hasCode(error, 'EEXIST')) throw folderProblem(error, 'initialize', path)
+    if (!hasErrnoCode(error, 'EEXIST')) throw toFolderStoreError(error, 'initialize', path)
   }
 }

@@ -1,16 +1,16 @@
 /** What every store accepts as a key: plain enough to be an object's name, a file's path and a line of a listing. */
 import { HoldfastError } from '../core/errors.ts'
 
-const MAX_KEY = 900
-const MAX_SEGMENT = 250
+const MAX_KEY_LENGTH = 900
+const MAX_SEGMENT_LENGTH = 250
 
 /**
  * Checks that a key is valid as an S3 object name, as a file path and as a line of a listing.
  *
  * @throws INPUT_INVALID if some store cannot hold the key, or if it would escape the repository's root.
  */
-export function checkKey(key: string): void {
-  const problem = problemOf(key)
+export function validateObjectKey(key: string): void {
+  const problem = findKeyProblem(key)
   if (problem)
     throw new HoldfastError('INPUT_INVALID', `the object key ${JSON.stringify(key)} ${problem}`, {
       object: key,
@@ -18,13 +18,13 @@ export function checkKey(key: string): void {
     })
 }
 
-function problemOf(key: string): string | undefined {
-  if (key === '' || key.length > MAX_KEY) return `has ${key.length} characters; 1 to ${MAX_KEY} are possible`
+function findKeyProblem(key: string): string | undefined {
+  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; 1 to ${MAX_KEY_LENGTH} are possible`
   if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
   const segments = key.split('/')
   if (segments.some((segment) => segment === '')) return 'has an empty segment'
   if (segments.some((segment) => segment.startsWith('.'))) return 'has a segment that begins with "."'
-  if (segments.some((segment) => segment.length > MAX_SEGMENT)) return `has a segment of more than ${MAX_SEGMENT} characters`
+  if (segments.some((segment) => segment.length > MAX_SEGMENT_LENGTH)) return `has a segment of more than ${MAX_SEGMENT_LENGTH} characters`
   return undefined
 }
 

@@ -1,16 +1,16 @@
 /** An in-memory implementation of `Store` for tests. */
 import { Readable } from 'node:stream'
-import { crc32Of } from './crc.ts'
-import { checkKey, compareKeys } from './keys.ts'
-import { conflict, notFound, uploadGone, unlike } from './problems.ts'
-import type { ObjectInfo, PendingUpload, Store, Upload } from './store.ts'
+import { computeCrc32 } from './crc.ts'
+import { validateObjectKey, compareKeys } from './keys.ts'
+import { objectExistsError, objectNotFoundError, uploadNotFoundError, uploadMismatchError } from './problems.ts'
+import type { ObjectInfo, PendingUpload, Store, MultipartUpload } from './store.ts'
 
-interface Kept {
+interface MemoryObject {
   body: Buffer
   modified: Date
   crc32: string
 }
-interface Pending {
+interface MemoryUpload {
   key: string
   started: Date
   parts: Map<number, Buffer>
@@ -23,17 +23,22 @@ export interface MemoryStore extends Store {
   overwrite(key: string, body: Buffer): void
 }
 
-const CHUNK = 64 * 1024
+const CHUNK_BYTES = 64 * 1024
 
 export function createMemoryStore(options: { minPartBytes?: number; now?: () => Date } = {}): MemoryStore {
   const now = options.now ?? (() => new Date())
-  const objects = new Map<string, Kept>()
-  const uploads = new Map<string, Pending>()
+  const objects = new Map<string, MemoryObject>()
+  const uploads = new Map<string, MemoryUpload>()
   const locked = new Set<string>()
   let serial = 0
 
-  const keep = (key: string, body: Buffer) => objects.set(key, { body, modified: now(), crc32: crc32Of(body) })
-  const infoOf = (key: string, kept: Kept): ObjectInfo => ({ key, size: kept.body.length, modified: kept.modified, crc32: kept.crc32 })
+  const keep = (key: string, body: Buffer) => objects.set(key, { body, modified: now(), crc32: computeCrc32(body) })
+  const infoOf = (key: string, kept: MemoryObject): ObjectInfo => ({
+    key,
+    size: kept.body.length,
+    modified: kept.modified,
+    crc32: kept.crc32,
+  })
 
   return {
     name: 'memory',
@@ -56,21 +61,21 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
     async get(key, { signal, start = 0 } = {}) {
       signal?.throwIfAborted()
       const kept = objects.get(key)
-      if (!kept) throw notFound('memory', key)
-      return Readable.from(chunksOf(kept.body, start), { objectMode: false, signal })
+      if (!kept) throw objectNotFoundError('memory', key)
+      return Readable.from(splitIntoChunks(kept.body, start), { objectMode: false, signal })
     },
 
     async put(key, body, { ifAbsent }) {
-      checkKey(key)
+      validateObjectKey(key)
       if (ifAbsent && objects.has(key)) return 'exists'
       keep(key, Buffer.from(body))
       return 'created'
     },
 
     async startUpload(key) {
-      checkKey(key)
+      validateObjectKey(key)
       const id = `upload-${++serial}`
-      const pending: Pending = { key, started: now(), parts: new Map() }
+      const pending: MemoryUpload = { key, started: now(), parts: new Map() }
       uploads.set(id, pending)
       return uploadInto(id, pending)
     },
@@ -92,9 +97,9 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
     close() {},
   }
 
-  function uploadInto(id: string, { key, parts }: Pending): Upload {
+  function uploadInto(id: string, { key, parts }: MemoryUpload): MultipartUpload {
     const open = () => {
-      if (!uploads.has(id)) throw uploadGone('memory', key)
+      if (!uploads.has(id)) throw uploadNotFoundError('memory', key)
     }
     return {
       key,
@@ -106,13 +111,13 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
       },
       async complete(whole) {
         open()
-        if (objects.has(key)) throw conflict(key)
+        if (objects.has(key)) throw objectExistsError(key)
         const body = Buffer.concat([...parts].sort(([a], [b]) => a - b).map(([, part]) => part))
-        if (body.length !== whole.size || crc32Of(body) !== whole.crc32)
-          throw unlike(key, { size: body.length, crc32: crc32Of(body) }, whole)
+        if (body.length !== whole.size || computeCrc32(body) !== whole.crc32)
+          throw uploadMismatchError(key, { size: body.length, crc32: computeCrc32(body) }, whole)
         uploads.delete(id)
         keep(key, body)
-        return infoOf(key, objects.get(key) as Kept)
+        return infoOf(key, objects.get(key) as MemoryObject)
       },
       async abort() {
         uploads.delete(id)
@@ -121,6 +126,6 @@ export function createMemoryStore(options: { minPartBytes?: number; now?: () => 
   }
 }
 
-function* chunksOf(body: Buffer, start: number): Iterable<Buffer> {
-  for (let at = start; at < body.length; at += CHUNK) yield body.subarray(at, at + CHUNK)
+function* splitIntoChunks(body: Buffer, start: number): Iterable<Buffer> {
+  for (let at = start; at < body.length; at += CHUNK_BYTES) yield body.subarray(at, at + CHUNK_BYTES)
 }

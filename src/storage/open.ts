@@ -6,31 +6,31 @@ import { createFolderStore } from './folder.ts'
 import { guardWrites } from './repository-id.ts'
 import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
-import type { TryOptions } from './tries.ts'
+import type { BackoffOptions } from './tries.ts'
 
 /**
  * Opens a repository. Reads always work; writes throw REPOSITORY_MISMATCH unless the store has the ID `config.id`.
  *
  * @param name - The name of the repository in the configuration, for error messages.
  */
-export async function openStore(name: string, config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
-  return guardWrites(await openUnguardedStore(config, tries), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
+export async function openStore(name: string, config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
+  return guardWrites(await openUnguardedStore(config, retryOptions), { name, id: config.id, canBeUnmounted: config.type !== 's3' })
 }
 
 /** Opens a repository without checking its ID. Use it only to create or read that ID. */
-export async function openUnguardedStore(config: RepositoryConfig, tries?: TryOptions): Promise<Store> {
-  return createRetryingStore(await openBare(config), tries)
+export async function openUnguardedStore(config: RepositoryConfig, retryOptions?: BackoffOptions): Promise<Store> {
+  return createRetryingStore(await openBackend(config), retryOptions)
 }
 
-async function openBare(config: RepositoryConfig): Promise<Store> {
+async function openBackend(config: RepositoryConfig): Promise<Store> {
   if (config.type === 'folder') return createFolderStore(config.path)
   if (config.type === 'ssh') return (await import('./ssh.ts')).createSshStore(config)
   // Loaded lazily, because loading the AWS SDK takes longer than storing a small object.
   const { createS3Store } = await import('./s3.ts')
-  return createS3Store({ ...config, credentials: await credentialsOf(config) })
+  return createS3Store({ ...config, credentials: await resolveS3Credentials(config) })
 }
 
-async function credentialsOf({
+async function resolveS3Credentials({
   bucket,
   accessKeyId,
   secretAccessKey,

@@ -1,24 +1,24 @@
 /** Tests the store behavior that Holdfast relies on, for `holdfast doctor`. */
 import { randomBytes } from 'node:crypto'
 import { type ErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
-import type { Finding } from '../drivers/driver.ts'
-import { crc32Of } from './crc.ts'
-import { readAll, type Store } from './store.ts'
+import type { HealthCheckResult } from '../drivers/driver.ts'
+import { computeCrc32 } from './crc.ts'
+import { readObject, type Store } from './store.ts'
 
 interface Probe {
   name: string
   next: string
-  run(store: Store, key: string): Promise<Outcome>
+  run(store: Store, key: string): Promise<ProbeOutcome>
 }
-interface Outcome {
+interface ProbeOutcome {
   ok: boolean
   detail: string
   /** Overrides the probe's default hint. */
   next?: string
 }
 
-const well = (detail: string): Outcome => ({ ok: true, detail })
-const ill = (detail: string): Outcome => ({ ok: false, detail })
+const pass = (detail: string): ProbeOutcome => ({ ok: true, detail })
+const fail = (detail: string): ProbeOutcome => ({ ok: false, detail })
 
 const PROBES: Probe[] = [
   {
@@ -27,9 +27,9 @@ const PROBES: Probe[] = [
     async run(store, key) {
       const body = randomBytes(1000)
       await store.put(key, body, { ifAbsent: true })
-      return (await readAll(store, key)).equals(body)
-        ? well('1000 bytes were written and read')
-        : ill('the store returned other data than was written')
+      return (await readObject(store, key)).equals(body)
+        ? pass('1000 bytes were written and read')
+        : fail('the store returned other data than was written')
     },
   },
   {
@@ -39,57 +39,57 @@ const PROBES: Probe[] = [
       const first = Buffer.from('first')
       await store.put(key, first, { ifAbsent: true })
       const second = await store.put(key, Buffer.from('second'), { ifAbsent: true })
-      if (second !== 'exists') return ill('the store accepted a second conditional write, so two runs could overwrite each other')
-      return (await readAll(store, key)).equals(first)
-        ? well('the second write was refused')
-        : ill('the store refused the second write, but changed the object anyway')
+      if (second !== 'exists') return fail('the store accepted a second conditional write, so two runs could overwrite each other')
+      return (await readObject(store, key)).equals(first)
+        ? pass('the second write was refused')
+        : fail('the store refused the second write, but changed the object anyway')
     },
   },
   {
     name: 'listing is current',
     next: 'use a store that lists every object as soon as it is written',
     async run(store, key) {
-      if (await listed(store, key)) return ill('the store lists an object that was never written')
+      if (await isListed(store, key)) return fail('the store lists an object that was never written')
       await store.put(key, Buffer.from('x'), { ifAbsent: true })
-      if (!(await listed(store, key))) return ill('the store does not list an object that was just written')
+      if (!(await isListed(store, key))) return fail('the store does not list an object that was just written')
       if ((await store.delete(key)) === 'locked')
-        return well('writes are listed at once; deletes were not tested, because objects are locked')
-      return (await listed(store, key)) ? ill('a deleted object is still listed') : well('writes and deletes are listed at once')
+        return pass('writes are listed at once; deletes were not tested, because objects are locked')
+      return (await isListed(store, key)) ? fail('a deleted object is still listed') : pass('writes and deletes are listed at once')
     },
   },
   {
     name: 'upload in parts',
     next: 'use a store that honours If-None-Match on CompleteMultipartUpload, or set "conditionalWrites: emulated" to accept a weaker check',
     async run(store, key) {
-      const sent = await upload(store, key)
-      if (!(await readAll(store, key)).equals(sent)) return ill('the store returned other data than was uploaded')
-      return (await isRefused(upload(store, key), 'STORE_CONFLICT'))
-        ? well('two parts became one object; a second upload to its key was refused')
-        : ill('a second upload to the same key was completed over the first')
+      const sent = await uploadTwoParts(store, key)
+      if (!(await readObject(store, key)).equals(sent)) return fail('the store returned other data than was uploaded')
+      return (await isRefused(uploadTwoParts(store, key), 'STORE_CONFLICT'))
+        ? pass('two parts became one object; a second upload to its key was refused')
+        : fail('a second upload to the same key was completed over the first')
     },
   },
   {
     name: 'damaged uploads are refused',
     next: 'use a store that checks the CRC32 of whole objects',
     async run(store, key) {
-      if (!(await isRefused(upload(store, key, crc32Of(Buffer.from('other'))), 'INTEGRITY')))
-        return ill('the store accepted an upload with a wrong checksum')
+      if (!(await isRefused(uploadTwoParts(store, key, computeCrc32(Buffer.from('other'))), 'INTEGRITY')))
+        return fail('the store accepted an upload with a wrong checksum')
       return (await store.head(key))
-        ? ill('the store refused an upload with a wrong checksum, but kept the object')
-        : well('an upload with a wrong checksum was refused')
+        ? fail('the store refused an upload with a wrong checksum, but kept the object')
+        : pass('an upload with a wrong checksum was refused')
     },
   },
   {
     name: 'checksums are kept',
     next: 'without checksums, --depth list compares only sizes: verify with --depth read',
     async run(store, key) {
-      const sent = await upload(store, key)
+      const sent = await uploadTwoParts(store, key)
       const kept = (await store.head(key))?.crc32
       if (kept === undefined)
         return /^(folder|ssh):/.test(store.name)
-          ? well('a folder has no checksums, so --depth list compares only sizes')
-          : ill('the store keeps no CRC32 of whole objects')
-      return kept === crc32Of(sent) ? well('the store keeps the CRC32 of whole objects') : ill('the store returns a wrong CRC32')
+          ? pass('a folder has no checksums, so --depth list compares only sizes')
+          : fail('the store keeps no CRC32 of whole objects')
+      return kept === computeCrc32(sent) ? pass('the store keeps the CRC32 of whole objects') : fail('the store returns a wrong CRC32')
     },
   },
   {
@@ -98,10 +98,10 @@ const PROBES: Probe[] = [
     async run(store, key) {
       await store.put(key, Buffer.from('x'), { ifAbsent: true })
       const outcome = await store.delete(key)
-      if (outcome === 'locked') return well('objects are locked until their lock ends')
+      if (outcome === 'locked') return pass('objects are locked until their lock ends')
       return outcome === 'deleted' && !(await store.head(key))
-        ? well('an object was deleted')
-        : ill(`delete answered "${outcome}"; recovery points could not expire`)
+        ? pass('an object was deleted')
+        : fail(`delete answered "${outcome}"; recovery points could not expire`)
     },
   },
 ]
@@ -110,22 +110,22 @@ const PROBES: Probe[] = [
  * Runs every probe with temporary objects below `holdfast/probe/`, and deletes them afterwards. An error in a probe is returned as a failed
  * check.
  */
-export async function probeStore(store: Store): Promise<Finding[]> {
+export async function probeStore(store: Store): Promise<HealthCheckResult[]> {
   const folder = `holdfast/probe/${Date.now()}-${randomBytes(4).toString('hex')}`
-  const findings: Finding[] = []
+  const findings: HealthCheckResult[] = []
   for (const [number, { name, next, run }] of PROBES.entries()) {
-    const outcome = await run(store, `${folder}/${number}`).catch(outcomeOfError)
+    const outcome = await run(store, `${folder}/${number}`).catch(errorToOutcome)
     findings.push({ name: `store: ${name}`, ...outcome, ...(outcome.ok ? {} : { next: outcome.next ?? next }) })
   }
-  await tidy(store, folder).catch((error: unknown) =>
+  await deleteProbeObjects(store, folder).catch((error: unknown) =>
     findings.push({ name: 'store: tidy up', ok: false, detail: messageOf(error), next: `delete what is below ${folder}` }),
   )
   return findings
 }
 
-function outcomeOfError(error: unknown): Outcome {
+function errorToOutcome(error: unknown): ProbeOutcome {
   const isUnsupported = error instanceof HoldfastError && error.code === 'STORE_UNSUPPORTED'
-  return { ...ill(messageOf(error)), ...(isUnsupported && { next: error.next }) }
+  return { ...fail(messageOf(error)), ...(isUnsupported && { next: error.next }) }
 }
 
 /** Returns true if `work` fails with the given code and false if it succeeds. Rethrows other errors. */
@@ -139,19 +139,19 @@ async function isRefused(work: Promise<unknown>, code: ErrorCode): Promise<boole
   }
 }
 
-async function listed(store: Store, key: string): Promise<boolean> {
+async function isListed(store: Store, key: string): Promise<boolean> {
   for await (const found of store.list(key)) if (found.key === key) return true
   return false
 }
 
 /** Uploads two small random parts and returns their bytes. Aborts the upload on failure. */
-async function upload(store: Store, key: string, crc32?: string): Promise<Buffer> {
+async function uploadTwoParts(store: Store, key: string, crc32?: string): Promise<Buffer> {
   const parts = [randomBytes(Math.max(store.minPartBytes, 1000)), randomBytes(1000)]
   const whole = Buffer.concat(parts)
   const pending = await store.startUpload(key)
   try {
     for (const [index, part] of parts.entries()) await pending.part(index + 1, part)
-    await pending.complete({ size: whole.length, crc32: crc32 ?? crc32Of(whole) })
+    await pending.complete({ size: whole.length, crc32: crc32 ?? computeCrc32(whole) })
     return whole
   } catch (error) {
     await pending.abort()
@@ -159,7 +159,7 @@ async function upload(store: Store, key: string, crc32?: string): Promise<Buffer
   }
 }
 
-async function tidy(store: Store, folder: string): Promise<void> {
+async function deleteProbeObjects(store: Store, folder: string): Promise<void> {
   for await (const { key } of store.list(`${folder}/`)) await store.delete(key)
   for await (const pending of store.pendingUploads(`${folder}/`)) await store.abortUpload(pending)
 }

@@ -1,12 +1,12 @@
 /** What can be wrong with an object, in the same words in every store. */
 import { HoldfastError } from '../core/errors.ts'
 
-export function notFound(store: string, key: string, cause?: unknown): HoldfastError {
+export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
   return new HoldfastError('NOT_FOUND', `${store} has no object ${key}`, { object: key, cause })
 }
 
 /** Creates the error for an upload that was already completed or aborted. */
-export function uploadGone(store: string, key: string, cause?: unknown): HoldfastError {
+export function uploadNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
   return new HoldfastError(
     'NOT_FOUND',
     `Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`,
@@ -19,7 +19,7 @@ export function uploadGone(store: string, key: string, cause?: unknown): Holdfas
   )
 }
 
-export function conflict(key: string, cause?: unknown): HoldfastError {
+export function objectExistsError(key: string, cause?: unknown): HoldfastError {
   return new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: the repository already has an object there; it was kept`, {
     object: key,
     cause,
@@ -27,7 +27,7 @@ export function conflict(key: string, cause?: unknown): HoldfastError {
 }
 
 /** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */
-export function unlike(
+export function uploadMismatchError(
   key: string,
   arrived: { size: number; crc32: string | undefined },
   sent: { size: number; crc32: string },

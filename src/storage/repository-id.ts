@@ -5,7 +5,7 @@
  * ignore the ID.
  */
 import { HoldfastError } from '../core/errors.ts'
-import { type Reader, readAll, type Store, type Upload } from './store.ts'
+import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
 
 /** The key is at the top level, so that writing it creates no directory that another user could not write to. */
 export const REPOSITORY_ID_KEY = 'holdfast-repository.json'
@@ -29,8 +29,8 @@ export const encodeRepositoryId = (id: string): Buffer =>
  *
  * @throws REPOSITORY_MISMATCH if the object exists but contains no ID.
  */
-export async function readRepositoryId(store: Reader & Pick<Store, 'name'>): Promise<string | undefined> {
-  const bytes = await readAll(store, REPOSITORY_ID_KEY).catch((error: unknown) => {
+export async function readRepositoryId(store: StoreReader & Pick<Store, 'name'>): Promise<string | undefined> {
+  const bytes = await readObject(store, REPOSITORY_ID_KEY).catch((error: unknown) => {
     if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return undefined
     throw error
   })
@@ -52,7 +52,7 @@ export async function readRepositoryId(store: Reader & Pick<Store, 'name'>): Pro
 export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const checkId = async () => {
     const found = await readRepositoryId(store)
-    if (found === undefined || found !== expected.id) throw mismatch(store.name, expected, found)
+    if (found === undefined || found !== expected.id) throw repositoryMismatchError(store.name, expected, found)
   }
   const change = async <T>(action: () => Promise<T>): Promise<T> => {
     await checkId()
@@ -63,7 +63,10 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
     if (expected.canBeUnmounted) await checkId()
     return result
   }
-  const guardUpload = (upload: Upload): Upload => ({ ...upload, complete: (whole) => publish(() => upload.complete(whole)) })
+  const guardUpload = (upload: MultipartUpload): MultipartUpload => ({
+    ...upload,
+    complete: (whole) => publish(() => upload.complete(whole)),
+  })
   const { classes } = store
   return {
     ...store,
@@ -82,7 +85,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   }
 }
 
-function mismatch(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
+function repositoryMismatchError(location: string, { name, id }: ExpectedRepository, found: string | undefined): HoldfastError {
   const refuse = (why: string, next: string) =>
     new HoldfastError('REPOSITORY_MISMATCH', `Cannot write to the repository ${name}: ${why}`, { object: name, next })
   const checkLocation = `mount its disk, or correct repositories.${name}`

@@ -2,121 +2,135 @@
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../core/errors.ts'
 import { allowSilence, watchRequest } from '../process/watchdog.ts'
-import { measure } from './crc.ts'
-import { type Classes, type ObjectInfo, readAll, type Store, type Upload } from './store.ts'
-import { type BeginTries, createTries, type TryOptions } from './tries.ts'
+import { measureStream } from './crc.ts'
+import { type StorageClassOperations, type ObjectInfo, readObject, type Store, type MultipartUpload } from './store.ts'
+import { type BackoffFactory, createBackoffFactory, type BackoffOptions } from './tries.ts'
 
 /** Extra time allowed for completing an upload, at 10 MB/s. A store may read the whole object again without reporting progress. */
 const COMPLETE_BYTES_PER_MS = 10_000
 
-export function createRetryingStore(store: Store, options: TryOptions = {}): Store {
-  const begin = createTries(store.name, options)
+export function createRetryingStore(store: Store, retryOptions: BackoffOptions = {}): Store {
+  const startBackoff = createBackoffFactory(store.name, retryOptions)
 
   return {
     name: store.name,
     minPartBytes: store.minPartBytes,
     list: (prefix) =>
-      goOn(
-        begin,
+      retryListing(
+        startBackoff,
         `list ${prefix}`,
         () => store.list(prefix),
         ({ key }) => key,
       ),
     pendingUploads: (prefix) =>
-      goOn(
-        begin,
+      retryListing(
+        startBackoff,
         `list the uploads of ${prefix}`,
         () => store.pendingUploads(prefix),
         ({ id }) => id,
       ),
-    head: (key) => attempt(begin, `check ${key}`, () => store.head(key)),
-    get: (key, get) => getOn(store, begin, key, get),
+    head: (key) => retryRequest(startBackoff, `check ${key}`, () => store.head(key)),
+    get: (key, get) => getWithResume(store, startBackoff, key, get),
 
     put: (key, body, put) =>
-      attempt(begin, `write ${key}`, async (number) => {
+      retryRequest(startBackoff, `write ${key}`, async (number) => {
         const outcome = await store.put(key, body, put)
-        return outcome === 'exists' && number > 1 && (await readAll(store, key)).equals(body) ? 'created' : outcome
+        return outcome === 'exists' && number > 1 && (await readObject(store, key)).equals(body) ? 'created' : outcome
       }),
 
     async startUpload(key) {
-      return retryingUpload(store, begin, await attempt(begin, `start an upload of ${key}`, () => store.startUpload(key)))
+      return withUploadRetries(
+        store,
+        startBackoff,
+        await retryRequest(startBackoff, `start an upload of ${key}`, () => store.startUpload(key)),
+      )
     },
 
-    abortUpload: (upload) => attempt(begin, `abort the upload of ${upload.key}`, () => store.abortUpload(upload)),
+    abortUpload: (upload) => retryRequest(startBackoff, `abort the upload of ${upload.key}`, () => store.abortUpload(upload)),
 
     delete: (key) =>
-      attempt(begin, `delete ${key}`, async (number) => {
+      retryRequest(startBackoff, `delete ${key}`, async (number) => {
         const outcome = await store.delete(key)
         return outcome === 'absent' && number > 1 ? 'deleted' : outcome
       }),
 
-    ...(store.classes && { classes: retryingClasses(store.classes, begin) }),
+    ...(store.classes && { classes: withStorageClassRetries(store.classes, startBackoff) }),
     close: () => store.close(),
   }
 }
 
-const retryingClasses = (classes: Classes, begin: BeginTries): Classes => ({
+const withStorageClassRetries = (classes: StorageClassOperations, startBackoff: BackoffFactory): StorageClassOperations => ({
   // Copies a large object in many requests, each of which has its own timeout.
   moveTo: (key, storageClass, signal) =>
-    attempt(begin, `move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
-  thaw: (key, how) => attempt(begin, `thaw ${key}`, () => classes.thaw(key, how)),
+    retryRequest(startBackoff, `move ${key} to ${storageClass}`, () => allowSilence(classes.moveTo(key, storageClass, signal)), signal),
+  thaw: (key, how) => retryRequest(startBackoff, `thaw ${key}`, () => classes.thaw(key, how)),
 })
 
-async function attempt<T>(begin: BeginTries, what: string, call: (number: number) => Promise<T>, signal?: AbortSignal): Promise<T> {
-  const tries = begin(what, signal)
+async function retryRequest<T>(
+  startBackoff: BackoffFactory,
+  what: string,
+  call: (number: number) => Promise<T>,
+  signal?: AbortSignal,
+): Promise<T> {
+  const backoff = startBackoff(what, signal)
   for (let number = 1; ; number++) {
     try {
       return await watchRequest({ label: `the repository to ${what}` }, call(number))
     } catch (error) {
-      await tries.failed(error)
+      await backoff.failed(error)
     }
   }
 }
 
 /** Restarts a listing after a failure and skips the items that it has already yielded. */
-async function* goOn<T>(begin: BeginTries, what: string, open: () => AsyncIterable<T>, nameOf: (item: T) => string): AsyncIterable<T> {
-  const tries = begin(what)
-  const given = new Set<string>()
+async function* retryListing<T>(
+  startBackoff: BackoffFactory,
+  what: string,
+  open: () => AsyncIterable<T>,
+  nameOf: (item: T) => string,
+): AsyncIterable<T> {
+  const backoff = startBackoff(what)
+  const yielded = new Set<string>()
   for (;;) {
     try {
       for await (const item of open()) {
-        if (given.has(nameOf(item))) continue
-        tries.progressed()
-        given.add(nameOf(item))
+        if (yielded.has(nameOf(item))) continue
+        backoff.progressed()
+        yielded.add(nameOf(item))
         yield item
       }
       return
     } catch (error) {
-      await tries.failed(error)
+      await backoff.failed(error)
     }
   }
 }
 
 /** Opens a download that resumes from the current offset after a lost connection. */
-async function getOn(
+async function getWithResume(
   store: Store,
-  begin: BeginTries,
+  startBackoff: BackoffFactory,
   key: string,
   { signal, start = 0 }: { signal?: AbortSignal; start?: number } = {},
 ): Promise<Readable> {
-  let current = await attempt(begin, `read ${key}`, () => store.get(key, { signal, start }), signal)
+  let current = await retryRequest(startBackoff, `read ${key}`, () => store.get(key, { signal, start }), signal)
   // Consumers still receive errors. This handler keeps an early error, such as an abort, from crashing the process.
   current.on('error', () => {})
   let at = start
 
   async function* bytes(): AsyncIterable<Buffer> {
-    const tries = begin(`read ${key}`, signal)
+    const backoff = startBackoff(`read ${key}`, signal)
     for (let lost = false; ; lost = true) {
       try {
         if (lost) current = await store.get(key, { signal, start: at })
         for await (const chunk of current as AsyncIterable<Buffer>) {
-          tries.progressed()
+          backoff.progressed()
           at += chunk.length
           yield chunk
         }
         return
       } catch (error) {
-        await tries.failed(error)
+        await backoff.failed(error)
       }
     }
   }
@@ -127,34 +141,35 @@ async function getOn(
   return stream
 }
 
-function retryingUpload(store: Store, begin: BeginTries, upload: Upload): Upload {
+function withUploadRetries(store: Store, startBackoff: BackoffFactory, upload: MultipartUpload): MultipartUpload {
   const { key, id } = upload
   return {
     key,
     id,
-    part: (number, body, signal) => attempt(begin, `write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
+    part: (number, body, signal) =>
+      retryRequest(startBackoff, `write part ${number} of ${key}`, () => upload.part(number, body, signal), signal),
     complete: (whole) =>
-      attempt(begin, `complete the upload of ${key}`, async (number) => {
+      retryRequest(startBackoff, `complete the upload of ${key}`, async (number) => {
         try {
           return await allowSilence(upload.complete(whole), whole.size / COMPLETE_BYTES_PER_MS)
         } catch (error) {
-          const own = number > 1 && isAnswered(error) ? await ownSuccess(store, key, whole) : undefined
+          const own = number > 1 && isAlreadyCompletedError(error) ? await findCompletedUpload(store, key, whole) : undefined
           if (own) return own
           throw error
         }
       }),
-    abort: () => attempt(begin, `abort the upload of ${key}`, () => upload.abort()),
+    abort: () => retryRequest(startBackoff, `abort the upload of ${key}`, () => upload.abort()),
   }
 }
 
 /** Returns true for the errors that a repeated `complete` gets if the first call succeeded but its response was lost. */
-function isAnswered(error: unknown): boolean {
+function isAlreadyCompletedError(error: unknown): boolean {
   return error instanceof HoldfastError && (error.code === 'STORE_CONFLICT' || error.code === 'NOT_FOUND')
 }
 
-async function ownSuccess(store: Store, key: string, whole: { size: number; crc32: string }): Promise<ObjectInfo | undefined> {
+async function findCompletedUpload(store: Store, key: string, whole: { size: number; crc32: string }): Promise<ObjectInfo | undefined> {
   const found = await store.head(key)
   if (!found || found.size !== whole.size) return undefined
-  const crc32 = found.crc32 ?? (await measure(await store.get(key))).crc32
+  const crc32 = found.crc32 ?? (await measureStream(await store.get(key))).crc32
   return crc32 === whole.crc32 ? found : undefined
 }

@@ -12,9 +12,9 @@ import {
 } from '@aws-sdk/client-s3'
 
 /** The S3 limit on the number of parts in one upload. */
-export const MOST_PARTS = 10_000
+export const MAX_S3_PARTS = 10_000
 
-export interface PartsCopy {
+export interface MultipartCopyOptions {
   client: S3Client
   /** The destination and its metadata. */
   create: CreateMultipartUploadCommandInput
@@ -32,20 +32,20 @@ export interface PartsCopy {
 }
 
 /** Returns the URL-encoded `CopySource` value for an object or one of its versions. */
-export function copySource(bucket: string, key: string, version?: string): string {
+export function formatCopySource(bucket: string, key: string, version?: string): string {
   const path = `${bucket}/${key.split('/').map(encodeURIComponent).join('/')}`
   return version === undefined ? path : `${path}?versionId=${encodeURIComponent(version)}`
 }
 
 /** Copies an object part by part within S3. On failure, it aborts the upload and rethrows the error. */
-export async function copyInParts(copy: PartsCopy): Promise<CompleteMultipartUploadCommandOutput> {
+export async function copyInParts(copy: MultipartCopyOptions): Promise<CompleteMultipartUploadCommandOutput> {
   const { client, create, source, size, partBytes, complete, signal, call = (_, ask) => ask(), onBytes } = copy
   const aborting = { abortSignal: signal }
   const { UploadId } = await call('start an upload of', () => client.send(new CreateMultipartUploadCommand(create), aborting))
   const upload = { Bucket: create.Bucket, Key: create.Key, UploadId }
   try {
     const Parts: CompletedPart[] = []
-    const step = Math.max(partBytes, Math.ceil(size / MOST_PARTS))
+    const step = Math.max(partBytes, Math.ceil(size / MAX_S3_PARTS))
     for (let from = 0; from < size; from += step) {
       const PartNumber = Parts.length + 1
       const to = Math.min(from + step, size)

@@ -1,20 +1,20 @@
 /** Errors of the S3 client, as errors of a store. */
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { notFound } from './problems.ts'
+import { objectNotFoundError } from './problems.ts'
 
-interface ServiceError {
+interface S3ErrorDetails {
   name: string
   message: string
   status: number | undefined
   network: string | undefined
 }
 
-const BUSY = new Set([408, 429, 500, 502, 503, 504])
-const UNTRUSTED = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
-const SKEW = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
+const TRANSIENT_STATUSES = new Set([408, 429, 500, 502, 503, 504])
+const TLS_ERROR_CODE = /CERT|SELF_SIGNED|UNABLE_TO|ERR_SSL|EPROTO/
+const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */
-export function factsOf(error: unknown): ServiceError {
+export function parseS3Error(error: unknown): S3ErrorDetails {
   const { name = 'Error', code, $metadata } = (error ?? {}) as { name?: string; code?: unknown; $metadata?: { httpStatusCode?: number } }
   return { name, message: messageOf(error), status: $metadata?.httpStatusCode, network: typeof code === 'string' ? code : undefined }
 }
@@ -25,13 +25,13 @@ export function factsOf(error: unknown): ServiceError {
  * @param action - A verb for the message, such as `read`.
  * @param key - The object key without the repository's prefix.
  */
-export function s3Problem(error: unknown, store: string, action: string, key: string): unknown {
+export function toS3StoreError(error: unknown, store: string, action: string, key: string): unknown {
   if (error instanceof HoldfastError) return error
-  const { name, message, status, network } = factsOf(error)
+  const { name, message, status, network } = parseS3Error(error)
   if (name === 'AbortError') return error
   const what = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
   const options = { object: key, cause: error }
-  if (SKEW.has(name))
+  if (CLOCK_SKEW_ERRORS.has(name))
     return new HoldfastError('STORE_DENIED', what, {
       ...options,
       next: 'correct the clock of the worker: the store rejects requests with a wrong time',
@@ -40,7 +40,7 @@ export function s3Problem(error: unknown, store: string, action: string, key: st
     return new HoldfastError('NOT_FOUND', what, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
   if (name === 'InvalidObjectState') return new HoldfastError('POINT_ARCHIVED', what, options)
   if (status === 401 || status === 403) return new HoldfastError('STORE_DENIED', what, options)
-  if (status === 404) return notFound(store, key, error)
+  if (status === 404) return objectNotFoundError(store, key, error)
   if (status === 409 && name !== 'BucketNotEmpty') return new HoldfastError('STORE_UNREACHABLE', what, options)
   if (status === 501) return new HoldfastError('STORE_UNSUPPORTED', what, options)
   if (name === 'CredentialsProviderError')
@@ -48,7 +48,7 @@ export function s3Problem(error: unknown, store: string, action: string, key: st
       ...options,
       next: 'set accessKeyId and secretAccessKey in holdfast.yaml, or the environment variables of AWS',
     })
-  if (network && UNTRUSTED.test(network))
+  if (network && TLS_ERROR_CODE.test(network))
     return new HoldfastError('STORE_UNREACHABLE', what, {
       ...options,
       retryable: false,
@@ -59,5 +59,5 @@ export function s3Problem(error: unknown, store: string, action: string, key: st
 
 /** Returns true if no response arrived, a 200 response failed midway, or the status asks for a retry. */
 function isTransient(status: number | undefined): boolean {
-  return status === undefined || status === 200 || BUSY.has(status)
+  return status === undefined || status === 200 || TRANSIENT_STATUSES.has(status)
 }

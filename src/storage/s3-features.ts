@@ -2,7 +2,7 @@
 import type { S3Client } from '@aws-sdk/client-s3'
 import { HoldfastError } from '../core/errors.ts'
 import type { S3Options } from './s3-client.ts'
-import { factsOf } from './s3-errors.ts'
+import { parseS3Error } from './s3-errors.ts'
 
 /** An optional S3 feature that compatible stores may lack. */
 interface S3Feature {
@@ -38,7 +38,7 @@ const UNSUPPORTED = /not ?(implemented|supported)|unsupported|unrecognized|unkno
 const WRONG_CHECKSUM = /digest|mismatch|(not|n't) match|InvalidPart/i
 const INVALID_REQUEST = /^(InvalidArgument|InvalidRequest|BadRequest)$/
 
-type Input = Record<string, unknown>
+type CommandInput = Record<string, unknown>
 
 /** Applies `checksums` and `conditionalWrites` to every request of the client. A rejected feature throws STORE_UNSUPPORTED. */
 export function applyFeatureSettings(client: S3Client, options: S3Options, storeName: string): void {
@@ -46,11 +46,11 @@ export function applyFeatureSettings(client: S3Client, options: S3Options, store
   client.middlewareStack.add(
     (next, { commandName = '' }) =>
       async (args) => {
-        const input = omitFields(args.input as Input, disabled)
+        const input = omitFields(args.input as CommandInput, disabled)
         try {
           return await next({ ...args, input: input as typeof args.input })
         } catch (error) {
-          const { name, message, status } = factsOf(error)
+          const { name, message, status } = parseS3Error(error)
           const rejected = findRejectedFeatures(error, commandName, input)
           if (rejected.length === 0) throw error
           const features = rejected.map(({ description }) => description).join(' or ')
@@ -69,16 +69,16 @@ export function applyFeatureSettings(client: S3Client, options: S3Options, store
   )
 }
 
-function omitFields(input: Input, features: S3Feature[]): Input {
+function omitFields(input: CommandInput, features: S3Feature[]): CommandInput {
   if (features.length === 0) return input
   const kept = Object.fromEntries(Object.entries(input).filter(([field]) => !features.some(({ fields }) => fields.test(field))))
-  const { Parts } = (kept['MultipartUpload'] ?? {}) as { Parts?: Input[] }
+  const { Parts } = (kept['MultipartUpload'] ?? {}) as { Parts?: CommandInput[] }
   return Parts ? { ...kept, MultipartUpload: { Parts: Parts.map((part) => omitFields(part, features)) } } : kept
 }
 
 /** Returns the features that the server's error names. If it rejects the request without naming one, returns all that the request used. */
-function findRejectedFeatures(error: unknown, commandName: string, input: Input): S3Feature[] {
-  const { name, message, status = 0 } = factsOf(error)
+function findRejectedFeatures(error: unknown, commandName: string, input: CommandInput): S3Feature[] {
+  const { name, message, status = 0 } = parseS3Error(error)
   const text = `${name} ${message}`
   if (![400, 403, 405, 501].includes(status) || WRONG_CHECKSUM.test(text)) return []
   const used = FEATURES.filter(({ fields }) => Object.keys(input).some((field) => fields.test(field)))

@@ -11,14 +11,14 @@ import {
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { crc32Of } from './crc.ts'
-import { checkKey } from './keys.ts'
-import { conflict, unlike, uploadGone } from './problems.ts'
-import { factsOf } from './s3-errors.ts'
-import type { ObjectInfo, Upload } from './store.ts'
+import { computeCrc32 } from './crc.ts'
+import { validateObjectKey } from './keys.ts'
+import { objectExistsError, uploadMismatchError, uploadNotFoundError } from './problems.ts'
+import { parseS3Error } from './s3-errors.ts'
+import type { ObjectInfo, MultipartUpload } from './store.ts'
 
-const ABORT_TRIES = 5
-const ABORT_LOOK_MS = 100
+const MAX_ABORT_ATTEMPTS = 5
+const ABORT_RECHECK_MS = 100
 
 /** The client and settings shared by all requests to one bucket. */
 export interface S3Context {
@@ -35,13 +35,13 @@ export interface S3Context {
   problem(error: unknown, action: string, key: string): unknown
 }
 
-interface Part {
+interface UploadedPart {
   ETag: string | undefined
   ChecksumCRC32: string
 }
 
-export async function startS3Upload(context: S3Context, key: string): Promise<Upload> {
-  checkKey(key)
+export async function startS3Upload(context: S3Context, key: string): Promise<MultipartUpload> {
+  validateObjectKey(key)
   const { client, bucket, full, problem, storageClass } = context
   try {
     const { UploadId } = await client.send(
@@ -55,24 +55,24 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Up
     )
     if (!UploadId)
       throw new HoldfastError('STORE_UNSUPPORTED', `${context.name} started an upload of ${key} without an id`, { object: key })
-    return uploadOf(context, key, UploadId)
+    return createS3Upload(context, key, UploadId)
   } catch (error) {
     throw problem(error, 'start an upload of', key)
   }
 }
 
-function uploadOf(context: S3Context, key: string, id: string): Upload {
+function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
   const { client, bucket, full, hasUnsignedParts } = context
-  const parts = new Map<number, Part>()
+  const parts = new Map<number, UploadedPart>()
   const at = { Bucket: bucket, Key: full(key), UploadId: id }
   /**
    * For an unknown upload, a server may close the connection mid-part, and its response is lost. A request without a body reveals the
    * cause.
    */
-  const wasHungUpOn = async (error: unknown): Promise<boolean> => {
-    const { name, status } = factsOf(error)
+  const isDisconnectFromMissingUpload = async (error: unknown): Promise<boolean> => {
+    const { name, status } = parseS3Error(error)
     if (status !== undefined || name === 'AbortError') return false
-    return client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(() => false, isGone)
+    return client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(() => false, isUploadMissing)
   }
 
   return {
@@ -80,13 +80,13 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
     id,
 
     async part(number, body, signal) {
-      const crc = crc32Of(body)
+      const crc = computeCrc32(body)
       try {
         const { ETag } = await client.send(
           new UploadPartCommand({
             ...at,
             PartNumber: number,
-            Body: hasUnsignedParts ? Readable.from(slicesOf(body), { objectMode: false }) : body,
+            Body: hasUnsignedParts ? Readable.from(splitIntoSlices(body), { objectMode: false }) : body,
             ContentLength: body.length,
             ChecksumCRC32: crc,
           }),
@@ -94,13 +94,13 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
         )
         parts.set(number, { ETag, ChecksumCRC32: crc })
       } catch (error) {
-        if (isGone(error) || (await wasHungUpOn(error))) throw uploadGone(context.name, key, error)
+        if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error))) throw uploadNotFoundError(context.name, key, error)
         throw context.problem(error, `write part ${number} of`, key)
       }
     },
 
     async complete(whole) {
-      if (context.checksCreateOnly && (await context.head(key))) throw conflict(key)
+      if (context.checksCreateOnly && (await context.head(key))) throw objectExistsError(key)
       const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
       try {
         await client.send(
@@ -114,11 +114,11 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
           }),
         )
       } catch (error) {
-        throw refusal(context, key, error)
+        throw toCompletionError(context, key, error)
       }
       const kept = await context.head(key)
       if (!kept || kept.size !== whole.size || (kept.crc32 && kept.crc32 !== whole.crc32))
-        throw unlike(key, { size: kept?.size ?? 0, crc32: kept?.crc32 }, whole)
+        throw uploadMismatchError(key, { size: kept?.size ?? 0, crc32: kept?.crc32 }, whole)
       return kept
     },
 
@@ -126,22 +126,22 @@ function uploadOf(context: S3Context, key: string, id: string): Upload {
   }
 }
 
-const SLICE = 256 * 1024
+const SLICE_BYTES = 256 * 1024
 
 /** TLS encrypts each write as a whole and retains the buffer. Small slices keep that extra memory low. */
-function* slicesOf(body: Buffer): Generator<Buffer> {
-  for (let at = 0; at < body.length; at += SLICE) yield body.subarray(at, at + SLICE)
+function* splitIntoSlices(body: Buffer): Generator<Buffer> {
+  for (let at = 0; at < body.length; at += SLICE_BYTES) yield body.subarray(at, at + SLICE_BYTES)
 }
 
-function isGone(error: unknown): boolean {
-  const { name, status } = factsOf(error)
+function isUploadMissing(error: unknown): boolean {
+  const { name, status } = parseS3Error(error)
   return name === 'NoSuchUpload' || status === 404
 }
 
 /** Translates an error from CompleteMultipartUpload. A 409 means a concurrent write to the key, after which the parts are unusable. */
-function refusal(context: S3Context, key: string, error: unknown): unknown {
-  const { name, status } = factsOf(error)
-  if (status === 412) return conflict(key, error)
+function toCompletionError(context: S3Context, key: string, error: unknown): unknown {
+  const { name, status } = parseS3Error(error)
+  if (status === 412) return objectExistsError(key, error)
   if (status === 409) {
     return new HoldfastError(
       'STORE_CONFLICT',
@@ -154,7 +154,7 @@ function refusal(context: S3Context, key: string, error: unknown): unknown {
       },
     )
   }
-  if (isGone(error) && name !== 'NoSuchBucket') return uploadGone(context.name, key, error)
+  if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
   if (status === 400) {
     return new HoldfastError('INTEGRITY', `${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
       object: key,
@@ -174,19 +174,19 @@ export async function abortS3Upload({ client, bucket, full, problem }: S3Context
     const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: at.Key }))
     return Uploads.some(({ UploadId }) => UploadId === id)
   }
-  for (let tries = 1; ; tries++) {
+  for (let attempt = 1; ; attempt++) {
     await client.send(new AbortMultipartUploadCommand(at)).catch((error: unknown) => {
-      if (factsOf(error).status !== 404) throw problem(error, 'abort the upload of', key)
+      if (parseS3Error(error).status !== 404) throw problem(error, 'abort the upload of', key)
     })
-    await delay(ABORT_LOOK_MS * tries)
+    await delay(ABORT_RECHECK_MS * attempt)
     // If listing is not permitted, the orphan sweep cleans up any remainder.
-    const there = await client
+    const stillExists = await client
       .send(new ListPartsCommand({ ...at, MaxParts: 1 }))
       .then(({ Parts = [] }) => Parts.length > 0 || isListed())
       .catch(() => false)
-    if (!there) return
-    if (tries === ABORT_TRIES)
-      throw new HoldfastError('STORE_UNREACHABLE', `Cannot abort the upload of ${key}: it still exists after ${tries} attempts`, {
+    if (!stillExists) return
+    if (attempt === MAX_ABORT_ATTEMPTS)
+      throw new HoldfastError('STORE_UNREACHABLE', `Cannot abort the upload of ${key}: it still exists after ${attempt} attempts`, {
         object: key,
       })
   }

@@ -8,29 +8,29 @@ import {
   ListObjectsV2Command,
   PutObjectCommand,
 } from '@aws-sdk/client-s3'
-import { crc32Of } from './crc.ts'
-import { checkKey } from './keys.ts'
-import { createS3Classes } from './s3-classes.ts'
+import { computeCrc32 } from './crc.ts'
+import { validateObjectKey } from './keys.ts'
+import { createS3StorageClasses } from './s3-classes.ts'
 import { createS3Client, hasUnsignedParts, type S3Options } from './s3-client.ts'
 import { isKeyTaken, isOverwritten } from './s3-create-only.ts'
-import { factsOf, s3Problem } from './s3-errors.ts'
+import { parseS3Error, toS3StoreError } from './s3-errors.ts'
 import { applyFeatureSettings } from './s3-features.ts'
-import { classIn, headOrNone, infoOf, isLocked } from './s3-head.ts'
+import { toStorageClassField, headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
 import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
 import type { ObjectInfo, Store } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
-const MIN_PART = 5 * 1024 * 1024
+const MIN_PART_BYTES = 5 * 1024 * 1024
 
 export function createS3Store(options: S3Options): Store {
-  const context = contextOf(options)
+  const context = createS3Context(options)
   const { client, bucket, name, full, problem } = context
   const at = (key: string) => ({ Bucket: bucket, Key: full(key) })
   const relative = (key: string) => key.slice(full('').length)
 
   return {
     name,
-    minPartBytes: MIN_PART,
+    minPartBytes: MIN_PART_BYTES,
     head: context.head,
 
     async *list(prefix) {
@@ -42,7 +42,7 @@ export function createS3Store(options: S3Options): Store {
             throw problem(error, 'list', prefix)
           })
         for (const { Key = '', Size = 0, LastModified, StorageClass } of page.Contents ?? [])
-          yield { key: relative(Key), size: Size, modified: LastModified ?? new Date(0), ...classIn(StorageClass) }
+          yield { key: relative(Key), size: Size, modified: LastModified ?? new Date(0), ...toStorageClassField(StorageClass) }
         ContinuationToken = page.IsTruncated ? page.NextContinuationToken : undefined
       } while (ContinuationToken)
     },
@@ -51,16 +51,18 @@ export function createS3Store(options: S3Options): Store {
       try {
         const Range = start ? `bytes=${start}-` : undefined
         const { Body, ContentLength } = await client.send(new GetObjectCommand({ ...at(key), Range }), { abortSignal: signal })
-        return whole(Body as Readable, ContentLength, (error) => (signal?.aborted ? signal.reason : problem(error, 'read', key)))
+        return enforceContentLength(Body as Readable, ContentLength, (error) =>
+          signal?.aborted ? signal.reason : problem(error, 'read', key),
+        )
       } catch (error) {
         // 416 means that a resumed download started at the end of the object, so no bytes remain.
-        if (factsOf(error).status === 416) return new PassThrough().end()
+        if (parseS3Error(error).status === 416) return new PassThrough().end()
         throw problem(error, 'read', key)
       }
     },
 
     async put(key, body, { ifAbsent }) {
-      checkKey(key)
+      validateObjectKey(key)
       try {
         if (ifAbsent && (await isKeyTaken(context, key))) return 'exists'
         const { ETag } = await client.send(
@@ -68,13 +70,13 @@ export function createS3Store(options: S3Options): Store {
             ...at(key),
             Body: body,
             ContentLength: body.length,
-            ChecksumCRC32: crc32Of(body),
+            ChecksumCRC32: computeCrc32(body),
             ...(ifAbsent ? { IfNoneMatch: '*' } : {}),
           }),
         )
         return ifAbsent && (await isOverwritten(context, key, body, ETag)) ? 'exists' : 'created'
       } catch (error) {
-        if (ifAbsent && factsOf(error).status === 412) return 'exists'
+        if (ifAbsent && parseS3Error(error).status === 412) return 'exists'
         throw problem(error, 'write', key)
       }
     },
@@ -98,22 +100,22 @@ export function createS3Store(options: S3Options): Store {
     },
 
     abortUpload: ({ key, id }) => abortS3Upload(context, key, id),
-    delete: (key) => remove(context, key),
-    classes: createS3Classes(context, options.copyPartBytes),
+    delete: (key) => deleteCurrentVersion(context, key),
+    classes: createS3StorageClasses(context, options.copyPartBytes),
     close: () => client.destroy(),
   }
 }
 
-function contextOf(options: S3Options): S3Context {
+function createS3Context(options: S3Options): S3Context {
   const client = createS3Client(options)
   const prefix = options.prefix.replace(/^\/+|\/+$/g, '')
   const full = (key: string) => (prefix ? `${prefix}/${key}` : key)
   const name = `s3://${options.bucket}${prefix ? `/${prefix}` : ''}`
   applyFeatureSettings(client, options, name)
-  const problem: S3Context['problem'] = (error, action, key) => s3Problem(error, name, action, key)
+  const problem: S3Context['problem'] = (error, action, key) => toS3StoreError(error, name, action, key)
   const head = async (key: string): Promise<ObjectInfo | undefined> => {
-    const found = await headOrNone({ client, bucket: options.bucket, full, problem }, key)
-    return found && infoOf(key, found)
+    const found = await headS3Object({ client, bucket: options.bucket, full, problem }, key)
+    return found && toObjectInfo(key, found)
   }
   const { bucket, storageClass } = options
   const checksCreateOnly = options.conditionalWrites !== 'native'
@@ -121,7 +123,7 @@ function contextOf(options: S3Options): S3Context {
 }
 
 /** Returns a stream that fails if the body's length differs from the announced Content-Length. */
-function whole(body: Readable, announced: number | undefined, problem: (error: unknown) => unknown): Readable {
+function enforceContentLength(body: Readable, announced: number | undefined, problem: (error: unknown) => unknown): Readable {
   let received = 0
   const checked = new Transform({
     highWaterMark: 1024 * 1024,
@@ -140,15 +142,15 @@ function whole(body: Readable, announced: number | undefined, problem: (error: u
 }
 
 /** Deletes the current version by its ID. Without the ID, a versioned bucket would add a delete marker and keep the data. */
-async function remove(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
-  const found = await headOrNone(context, key)
+async function deleteCurrentVersion(context: S3Context, key: string): Promise<'deleted' | 'absent' | 'locked'> {
+  const found = await headS3Object(context, key)
   if (!found) return 'absent'
   if (isLocked(found)) return 'locked'
   try {
     await context.client.send(new DeleteObjectCommand({ Bucket: context.bucket, Key: context.full(key), VersionId: found.VersionId }))
     return 'deleted'
   } catch (error) {
-    const now = await headOrNone(context, key)
+    const now = await headS3Object(context, key)
     if (now && isLocked(now)) return 'locked'
     throw context.problem(error, 'delete', key)
   }

@@ -8,18 +8,18 @@ import { randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
 import type { SshRepositoryConfig } from '../config/schema.ts'
 import type { Chain } from '../process/chain.ts'
-import { checkKey, compareKeys } from './keys.ts'
-import { notFound } from './problems.ts'
-import { DELETE, FAR, GET, HEAD, LIST, PUT } from './ssh-far.ts'
-import { createLink, type Link } from './ssh-link.ts'
-import { cutShort, infoOf, sha256 } from './ssh-object.ts'
+import { validateObjectKey, compareKeys } from './keys.ts'
+import { objectNotFoundError } from './problems.ts'
+import { DELETE_SCRIPT, SCRIPT_EXIT_CODES, GET_SCRIPT, HEAD_SCRIPT, LIST_SCRIPT, PUT_SCRIPT } from './ssh-far.ts'
+import { createSshConnection, type SshConnection } from './ssh-link.ts'
+import { truncatedTransferError, parseStatOutput, sha256 } from './ssh-object.ts'
 import { createSshUploads } from './ssh-upload.ts'
 import type { ObjectInfo, Store } from './store.ts'
 
 export function createSshStore(config: SshRepositoryConfig): Store {
   const { user, host, port, path } = config
   const name = `ssh://${user ? `${user}@` : ''}${host}${port ? `:${port}` : ''}${path}`
-  const link = createLink(config, name)
+  const link = createSshConnection(config, name)
   const uploads = createSshUploads(link, name)
   const failed = (action: string, key: string) => (error: unknown) => {
     throw link.problem(error, action, key)
@@ -30,19 +30,19 @@ export function createSshStore(config: SshRepositoryConfig): Store {
     minPartBytes: 1,
 
     async head(key) {
-      checkKey(key)
-      const { exitCode, stdout } = await link.call(HEAD, [key]).catch(failed('check', key))
-      return exitCode === FAR.notThere ? undefined : infoOf(key, stdout)
+      validateObjectKey(key)
+      const { exitCode, stdout } = await link.call(HEAD_SCRIPT, [key]).catch(failed('check', key))
+      return exitCode === SCRIPT_EXIT_CODES.notThere ? undefined : parseStatOutput(key, stdout)
     },
 
-    list: (prefix) => list(link, prefix),
-    get: (key, options) => get(link, name, key, options),
+    list: (prefix) => listRemoteFiles(link, prefix),
+    get: (key, options) => openRemoteFile(link, name, key, options),
 
     async put(key, body, { ifAbsent }) {
-      checkKey(key)
+      validateObjectKey(key)
       const args = [key, sha256(body), ifAbsent ? 'keep' : 'replace', randomBytes(8).toString('hex')]
-      const { exitCode, stdout } = await link.call(PUT, args, { body }).catch(failed('write', key))
-      if (exitCode === FAR.unlike) throw cutShort(key, body)
+      const { exitCode, stdout } = await link.call(PUT_SCRIPT, args, { body }).catch(failed('write', key))
+      if (exitCode === SCRIPT_EXIT_CODES.unlike) throw truncatedTransferError(key, body)
       return stdout.trim() === 'exists' ? 'exists' : 'created'
     },
 
@@ -51,8 +51,8 @@ export function createSshStore(config: SshRepositoryConfig): Store {
     abortUpload: ({ id }) => uploads.abort(id),
 
     async delete(key) {
-      checkKey(key)
-      const { stdout } = await link.call(DELETE, [key]).catch(failed('delete', key))
+      validateObjectKey(key)
+      const { stdout } = await link.call(DELETE_SCRIPT, [key]).catch(failed('delete', key))
       return stdout.trim() === 'absent' ? 'absent' : 'deleted'
     },
 
@@ -60,11 +60,11 @@ export function createSshStore(config: SshRepositoryConfig): Store {
   }
 }
 
-async function* list(link: Link, prefix: string): AsyncIterable<ObjectInfo> {
+async function* listRemoteFiles(link: SshConnection, prefix: string): AsyncIterable<ObjectInfo> {
   const found: ObjectInfo[] = []
   try {
-    const chain = await link.open(LIST, [prefix.slice(0, prefix.lastIndexOf('/') + 1)])
-    for await (const line of linesOf(chain)) {
+    const chain = await link.open(LIST_SCRIPT, [prefix.slice(0, prefix.lastIndexOf('/') + 1)])
+    for await (const line of readLines(chain)) {
       const [path = '', size, modified] = line.split('\t')
       const key = path.slice('./'.length)
       if (key.startsWith(prefix)) found.push({ key, size: Number(size), modified: new Date(Number(modified) * 1000) })
@@ -75,7 +75,7 @@ async function* list(link: Link, prefix: string): AsyncIterable<ObjectInfo> {
   yield* found.sort((a, b) => compareKeys(a.key, b.key))
 }
 
-async function* linesOf(chain: Chain): AsyncGenerator<string> {
+async function* readLines(chain: Chain): AsyncGenerator<string> {
   let rest = ''
   for await (const chunk of chain.stdout.setEncoding('utf8')) {
     const lines = `${rest}${chunk}`.split('\n')
@@ -84,28 +84,28 @@ async function* linesOf(chain: Chain): AsyncGenerator<string> {
   }
 }
 
-async function get(
-  link: Link,
+async function openRemoteFile(
+  link: SshConnection,
   store: string,
   key: string,
   { signal, start = 0 }: { signal?: AbortSignal; start?: number } = {},
 ): Promise<Readable> {
-  checkKey(key)
+  validateObjectKey(key)
   signal?.throwIfAborted()
-  const chain = await link.open(GET, [key, String(start + 1)]).catch((error: unknown) => {
+  const chain = await link.open(GET_SCRIPT, [key, String(start + 1)]).catch((error: unknown) => {
     throw link.problem(error, 'read', key)
   })
   const stop = () => void chain.stop().catch(() => {})
   signal?.addEventListener('abort', stop, { once: true })
-  const explained = (error: unknown) => {
+  const toStoreError = (error: unknown) => {
     const { exitCode } = (error as { details?: { exitCode?: number } }).details ?? {}
-    return exitCode === FAR.notThere ? notFound(store, key, error) : link.problem(error, 'read', key)
+    return exitCode === SCRIPT_EXIT_CODES.notThere ? objectNotFoundError(store, key, error) : link.problem(error, 'read', key)
   }
   const chunks = (chain.stdout as AsyncIterable<Buffer>)[Symbol.asyncIterator]()
   // The first byte is a marker that confirms that the object exists.
   const first = await chunks.next().catch((error: unknown) => {
     signal?.throwIfAborted()
-    throw explained(error)
+    throw toStoreError(error)
   })
 
   async function* bytes(): AsyncGenerator<Buffer> {
@@ -115,7 +115,7 @@ async function get(
         if (chunk.length > 0) yield chunk
       }
     } catch (error) {
-      throw explained(error)
+      throw toStoreError(error)
     }
   }
   const stream = Readable.from(bytes(), { objectMode: false, signal })

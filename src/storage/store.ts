@@ -19,13 +19,13 @@ export interface ObjectInfo {
   thaw?: 'none' | 'asked' | 'readable'
 }
 
-export interface Lister {
+export interface StoreLister {
   /** Yields each object whose key starts with the prefix once, in key order. Includes every acknowledged write. */
   list(prefix: string): AsyncIterable<ObjectInfo>
 }
 
 /** Read-only access to a store. Prefer it to `Store` in code that does not write. */
-export interface Reader extends Lister {
+export interface StoreReader extends StoreLister {
   /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
   /**
@@ -35,7 +35,7 @@ export interface Reader extends Lister {
 }
 
 /** A multipart upload. The object is invisible until the upload completes. */
-export interface Upload {
+export interface MultipartUpload {
   readonly key: string
   readonly id: string
   /** Stores a part, numbered from 1. Parts may be sent in any order and repeatedly. The buffer may be reused once the promise resolves. */
@@ -57,13 +57,13 @@ export interface PendingUpload {
   started: Date
 }
 
-export interface Writer {
+export interface StoreWriter {
   /**
    * Writes a small object atomically. With `ifAbsent`, an existing object is kept and `exists` is returned. A retry that finds its own
    * bytes after a lost response returns `created`.
    */
   put(key: string, body: Buffer, options: { ifAbsent: boolean }): Promise<'created' | 'exists'>
-  startUpload(key: string): Promise<Upload>
+  startUpload(key: string): Promise<MultipartUpload>
   /** The minimum size of every part except the last. */
   readonly minPartBytes: number
   pendingUploads(prefix: string): AsyncIterable<PendingUpload>
@@ -72,7 +72,7 @@ export interface Writer {
   delete(key: string): Promise<'deleted' | 'absent' | 'locked'>
 }
 
-export interface Thawing {
+export interface RetrievalRequest {
   /** The store's retrieval tier: Expedited, Standard or Bulk. */
   tier: string
   /** Number of days that the retrieved object stays readable. */
@@ -80,20 +80,20 @@ export interface Thawing {
 }
 
 /** Operations on cheaper storage classes, some of which require a retrieval before a read. */
-export interface Classes {
+export interface StorageClassOperations {
   /**
    * Moves an object to a storage class and preserves its bytes, checksum and metadata. Idempotent. Locked objects are not moved. In a
    * versioned store, it deletes the replaced version and identical older versions.
    */
   moveTo(key: string, storageClass: string, signal?: AbortSignal): Promise<'moved' | 'there' | 'locked' | 'absent'>
   /** Requests the retrieval of an archived object. Does nothing if it was already requested or is unnecessary. */
-  thaw(key: string, how: Thawing): Promise<void>
+  thaw(key: string, how: RetrievalRequest): Promise<void>
 }
 
 /** Read and write access to the objects of one repository. Call `close` to release its connections. */
-export interface Store extends Reader, Writer {
+export interface Store extends StoreReader, StoreWriter {
   /** Present only if the store has storage classes. */
-  readonly classes?: Classes
+  readonly classes?: StorageClassOperations
   /** A name for messages, without secrets: `s3://bucket/prefix`, `folder:/path` or `memory`. */
   readonly name: string
   /**
@@ -109,7 +109,7 @@ export interface Store extends Reader, Writer {
  *
  * @throws NOT_FOUND if the object is missing.
  */
-export async function readAll(store: Reader, key: string): Promise<Buffer> {
+export async function readObject(store: StoreReader, key: string): Promise<Buffer> {
   const chunks: Buffer[] = []
   for await (const chunk of await store.get(key)) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks)

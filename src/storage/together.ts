@@ -1,12 +1,12 @@
 /** Presents several replica stores as one read-only store. */
 import { HoldfastError } from '../core/errors.ts'
-import type { ObjectInfo, Reader } from './store.ts'
+import type { ObjectInfo, StoreReader } from './store.ts'
 
 /**
  * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than NOT_FOUND are thrown
  * without a fallback.
  */
-export function readTogether(stores: readonly Reader[]): Reader {
+export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
   return {
     async *list(prefix) {
       const found = new Map<string, ObjectInfo>()
@@ -21,16 +21,16 @@ export function readTogether(stores: readonly Reader[]): Reader {
       return undefined
     },
     async get(key, options) {
-      let none: unknown
+      let notFoundError: unknown
       for (const store of stores) {
         try {
           return await store.get(key, options)
         } catch (error) {
           if (!(error instanceof HoldfastError) || error.code !== 'NOT_FOUND') throw error
-          none ??= error
+          notFoundError ??= error
         }
       }
-      throw none
+      throw notFoundError
     },
   }
 }

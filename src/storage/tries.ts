@@ -3,7 +3,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { progressWatchdog } from '../process/watchdog.ts'
 
-export interface TryOptions {
+export interface BackoffOptions {
   /** Maximum number of attempts, including the first; 6 by default. */
   attempts?: number
   /** Delay after the first failure; 200 ms by default. It doubles after each failure, and jitter shortens it by up to half. */
@@ -12,26 +12,29 @@ export interface TryOptions {
 }
 
 /** Tracks the failures of one request, or of one stream since it last made progress. */
-export interface Tries {
+export interface Backoff {
   /** Waits before the next attempt. Throws if the error is not transient or no attempts remain. */
   failed(error: unknown): Promise<void>
   progressed(): void
 }
 
 /** Starts a backoff for one operation. `what` describes it in the final error, such as `read <key>`. */
-export type BeginTries = (what: string, signal?: AbortSignal) => Tries
+export type BackoffFactory = (what: string, signal?: AbortSignal) => Backoff
 
 /** Returns a factory of backoffs for operations on the store named `store`. */
-export function createTries(store: string, { attempts = 6, firstPauseMs = 200, maxPauseMs = 10_000 }: TryOptions = {}): BeginTries {
+export function createBackoffFactory(
+  store: string,
+  { attempts = 6, firstPauseMs = 200, maxPauseMs = 10_000 }: BackoffOptions = {},
+): BackoffFactory {
   return (what, signal) => {
     let failures: string[] = []
     let since = performance.now()
     const watchdog = progressWatchdog()
     return {
       async failed(error) {
-        if (!isPassing(error)) throw error
+        if (!isTransientStoreError(error)) throw error
         failures.push(messageOf(error))
-        if (failures.length >= attempts) throw exhausted(store, what, error, failures, performance.now() - since)
+        if (failures.length >= attempts) throw attemptsExhaustedError(store, what, error, failures, performance.now() - since)
         const pause = Math.min(firstPauseMs * 2 ** (failures.length - 1), maxPauseMs)
         await delay(pause * (1 - Math.random() / 2), undefined, { signal })
       },
@@ -46,11 +49,11 @@ export function createTries(store: string, { attempts = 6, firstPauseMs = 200, m
 }
 
 /** Only STORE_UNREACHABLE is retried here. Other remedies, such as starting a new upload, are left to the caller. */
-function isPassing(error: unknown): error is HoldfastError {
+function isTransientStoreError(error: unknown): error is HoldfastError {
   return error instanceof HoldfastError && error.code === 'STORE_UNREACHABLE' && error.retryable
 }
 
-function exhausted(store: string, what: string, last: HoldfastError, failures: string[], elapsedMs: number): HoldfastError {
+function attemptsExhaustedError(store: string, what: string, last: HoldfastError, failures: string[], elapsedMs: number): HoldfastError {
   const seconds = Math.max(1, Math.round(elapsedMs / 1000))
   return new HoldfastError(
     last.code,

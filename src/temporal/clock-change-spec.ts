@@ -5,14 +5,14 @@
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { DAYS } from '../core/calendar.ts'
-import { clockChanges, type MovedRun, movedRuns } from '../core/clock-changes.ts'
+import { findClockChanges, type MovedRun, findMovedRuns } from '../core/clock-changes.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
 /** The calendar repeats every 28 years, so this range covers every date that a rule like "last Sunday of March" can produce. */
 const YEARS = Array.from({ length: 28 }, (_, index) => 2026 + index)
 const PERIOD = [Date.UTC(2026, 0), Date.UTC(2026 + YEARS.length, 0)] as const
 
-const known = new Map<string, ReturnType<typeof clockChanges>>()
+const changesByTimezone = new Map<string, ReturnType<typeof findClockChanges>>()
 
 /**
  * Returns the calendar entries to add (`instead`) and to exclude (`skip`) on days with a clock change. Both are empty for most schedules.
@@ -21,18 +21,18 @@ export function clockChangeSpec({ calendar, timezone }: Pick<DesiredSchedule, 'c
   instead: CalendarSpec[]
   skip: CalendarSpec[]
 } {
-  const changes = known.get(timezone) ?? clockChanges(timezone, ...PERIOD)
-  known.set(timezone, changes)
-  const moved = movedRuns(calendar, changes)
+  const changes = changesByTimezone.get(timezone) ?? findClockChanges(timezone, ...PERIOD)
+  changesByTimezone.set(timezone, changes)
+  const moved = findMovedRuns(calendar, changes)
   const comment = `${calendar.comment}, on the day of a clock change`
   return {
-    instead: specsOf(moved.map(({ instead }) => instead)).map((spec) => ({ ...spec, comment })),
-    skip: specsOf(moved.filter(({ change }) => change.repeated).map(({ local }) => local)),
+    instead: toCalendarSpecs(moved.map(({ instead }) => instead)).map((spec) => ({ ...spec, comment })),
+    skip: toCalendarSpecs(moved.filter(({ change }) => change.repeated).map(({ local }) => local)),
   }
 }
 
 /** Converts local times to calendar specs: one per recurring weekday rule, or one per date if no rule fits. */
-function specsOf(locals: readonly number[]): CalendarSpec[] {
+function toCalendarSpecs(locals: readonly number[]): CalendarSpec[] {
   const dates = locals.map((local) => new Date(local))
   const alike = Map.groupBy(dates, (date) => [date.getUTCMonth(), date.getUTCDay(), date.getUTCHours(), date.getUTCMinutes()].join())
   return [...alike.values()].flatMap((group): CalendarSpec[] => {
@@ -62,22 +62,22 @@ export interface ClockChangeNote {
 }
 
 /** Lists the runs of the next 365 days that a clock change moves. `now` is in epoch milliseconds. */
-export function comingClockChanges(config: Config, now: number): ClockChangeNote[] {
+export function listUpcomingClockChanges(config: Config, now: number): ClockChangeNote[] {
   return planSchedules(config).flatMap(({ id, calendar, timezone }) =>
-    movedRuns(calendar, clockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({
+    findMovedRuns(calendar, findClockChanges(timezone, now, now + 365 * DAY_MS)).map((run) => ({
       schedule: id.slice(SCHEDULE_PREFIX.length),
-      said: said(run, timezone),
+      said: describeMovedRun(run, timezone),
     })),
   )
 }
 
-function said({ change, local, instead }: MovedRun, timezone: string): string {
-  const [date, time] = words(local)
-  const [, later] = words(instead)
+function describeMovedRun({ change, local, instead }: MovedRun, timezone: string): string {
+  const [date, time] = splitDateAndTime(local)
+  const [, later] = splitDateAndTime(instead)
   const why = change.repeated
     ? `comes twice in ${timezone}: it runs once, at ${later}`
     : `does not exist in ${timezone}: it runs at ${later}`
   return `${date} ${time} ${why}`
 }
 
-const words = (local: number): string[] => new Date(local).toISOString().slice(0, 16).split('T')
+const splitDateAndTime = (local: number): string[] => new Date(local).toISOString().slice(0, 16).split('T')

@@ -5,7 +5,7 @@ import { NamespaceNotFoundError } from '@temporalio/common'
 import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/envconfig'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 
-export interface TemporalPlace {
+export interface TemporalEndpoint {
   address: string
   namespace: string
 }
@@ -16,22 +16,22 @@ export interface TemporalPlace {
  * @throws TEMPORAL_UNREACHABLE if the connection fails.
  * @throws CONFIG_INVALID if the environment profile cannot be read.
  */
-export async function connectClient({ address, namespace }: TemporalPlace): Promise<Client> {
+export async function connectClient({ address, namespace }: TemporalEndpoint): Promise<Client> {
   const settings = connectionSettings(address)
   try {
     const connection = await Connection.connect({ ...settings, connectTimeout: '10s' })
     return new Client({ connection, namespace })
   } catch (cause) {
-    throw unreachable(address, cause)
+    throw temporalUnreachableError(address, cause)
   }
 }
 
 /** Creates a shared connection that opens on first use. After a failed attempt, the next call of `connected` reconnects. */
-export function createConnection(place: TemporalPlace): { connected(): Promise<Client>; close(): Promise<void> } {
+export function createConnection(endpoint: TemporalEndpoint): { connected(): Promise<Client>; close(): Promise<void> } {
   let client: Promise<Client> | undefined
   return {
     connected: () => {
-      client ??= connectClient(place).catch((error: unknown) => {
+      client ??= connectClient(endpoint).catch((error: unknown) => {
         client = undefined
         throw error
       })
@@ -44,7 +44,7 @@ export function createConnection(place: TemporalPlace): { connected(): Promise<C
 }
 
 /** Creates the TEMPORAL_UNREACHABLE error for a failed connection. */
-export function unreachable(address: string, cause: unknown): HoldfastError {
+export function temporalUnreachableError(address: string, cause: unknown): HoldfastError {
   return new HoldfastError('TEMPORAL_UNREACHABLE', `Temporal at ${address} does not answer: ${messageOf(cause)}`, {
     object: address,
     next: `check temporal.address in holdfast.yaml and that ${address} can be reached; to try Holdfast without a Temporal server: holdfast dev`,
@@ -57,7 +57,7 @@ const NOT_FOUND = 5
 
 /** Converts Temporal's "namespace not found" error to CONFIG_INVALID. Returns undefined for any other error. */
 export function missingNamespace(error: unknown): HoldfastError | undefined {
-  const name = error instanceof NamespaceNotFoundError ? error.namespace : namespaceIn(error)
+  const name = error instanceof NamespaceNotFoundError ? error.namespace : parseMissingNamespace(error)
   if (name === undefined) return undefined
   return new HoldfastError('CONFIG_INVALID', `Temporal has no namespace "${name}"`, {
     object: 'temporal.namespace',
@@ -66,7 +66,7 @@ export function missingNamespace(error: unknown): HoldfastError | undefined {
   })
 }
 
-function namespaceIn(error: unknown): string | undefined {
+function parseMissingNamespace(error: unknown): string | undefined {
   if (isGrpcServiceError(error)) return error.code === NOT_FOUND ? /^Namespace (\S+) is not found/.exec(error.details)?.[1] : undefined
   // A worker's error is not a gRPC error, and includes the status code only in its message.
   return /^Namespace (\S+) was not found .*code: NotFound/.exec(messageOf(error))?.[1]
@@ -80,23 +80,24 @@ function namespaceIn(error: unknown): string | undefined {
  * @throws CONFIG_INVALID if the profile cannot be read.
  */
 export function connectionSettings(address: string): ClientConnectConfig['connectionOptions'] {
-  const { connectionOptions } = profile()
-  const foreign = connectionOptions.address !== undefined && connectionOptions.address !== address
-  return foreign ? { address } : { ...connectionOptions, address }
+  const { connectionOptions } = loadProfile()
+  const isOtherServer = connectionOptions.address !== undefined && connectionOptions.address !== address
+  return isOtherServer ? { address } : { ...connectionOptions, address }
 }
 
-function profile(): ClientConnectConfig {
+function loadProfile(): ClientConnectConfig {
   const file = process.env.TEMPORAL_CONFIG_FILE
   // The SDK ignores a missing file and would connect without TLS.
-  if (file && !existsSync(file)) throw wrongProfile(`Cannot read ${file}, which TEMPORAL_CONFIG_FILE names: there is no such file`, file)
+  if (file && !existsSync(file))
+    throw invalidProfileError(`Cannot read ${file}, which TEMPORAL_CONFIG_FILE names: there is no such file`, file)
   try {
     return loadClientConnectConfig()
   } catch (error) {
-    throw wrongProfile(`Cannot read the Temporal environment profile: ${messageOf(error)}`, file, error)
+    throw invalidProfileError(`Cannot read the Temporal environment profile: ${messageOf(error)}`, file, error)
   }
 }
 
-function wrongProfile(message: string, object: string | undefined, cause?: unknown): HoldfastError {
+function invalidProfileError(message: string, object: string | undefined, cause?: unknown): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', message, {
     object,
     next: 'correct or unset TEMPORAL_CONFIG_FILE and the TEMPORAL_* variables',

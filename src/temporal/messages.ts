@@ -14,10 +14,10 @@ export type ExecutionInfo = temporal.api.workflow.v1.IWorkflowExecutionInfo
 export type Timestamp = { seconds?: unknown; nanos?: number | null }
 
 /** Creates a protobuf duration from a decimal number of seconds. Undefined means zero. */
-export const durationOf = (seconds: string | undefined) => proto.google.protobuf.Duration.fromObject({ seconds: seconds ?? '0' })
+export const toProtoDuration = (seconds: string | undefined) => proto.google.protobuf.Duration.fromObject({ seconds: seconds ?? '0' })
 
 /** Formats a protobuf timestamp as ISO 8601 in UTC, with nanosecond precision. */
-export function timeText(time: Timestamp | null | undefined): string | undefined {
+export function formatProtoTimestamp(time: Timestamp | null | undefined): string | undefined {
   if (!time) return undefined
   const fraction = String(time.nanos ?? 0).padStart(9, '0')
   return new Date(Number(time.seconds ?? 0) * 1000).toISOString().replace('.000Z', `.${fraction}Z`)

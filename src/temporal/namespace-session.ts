@@ -4,18 +4,18 @@
  */
 import { Connection, isGrpcServiceError, type ConnectionOptions } from '@temporalio/client'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import type { DriverWiring } from '../drivers/driver.ts'
+import type { DriverDependencies } from '../drivers/driver.ts'
 import type { ClusterConfig } from '../drivers/temporal/config.ts'
 
 /** A namespace and its connection options. `options` resolves secret references. */
-export interface Place {
+export interface NamespaceEndpoint {
   address: string
   namespace: string
   options(): Promise<ConnectionOptions>
 }
 
 /** An open connection to a namespace. */
-export interface Session {
+export interface NamespaceSession {
   readonly address: string
   readonly namespace: string
   /** Runs API calls with a shared deadline of 60 seconds. The session's abort signal cancels them. */
@@ -25,24 +25,27 @@ export interface Session {
 }
 
 /** Creates the endpoint for a configured cluster. An API key implies TLS. */
-export function placeOf({ address, namespace, tls, apiKey }: ClusterConfig, { secret }: Pick<DriverWiring, 'secret'>): Place {
+export function createNamespaceEndpoint(
+  { address, namespace, tls, apiKey }: ClusterConfig,
+  { secret }: Pick<DriverDependencies, 'secret'>,
+): NamespaceEndpoint {
   const bytes = async (reference: string | undefined) => (reference === undefined ? undefined : Buffer.from(await secret(reference)))
   return {
     address,
     namespace,
     async options() {
       const [ca, crt, key] = [await bytes(tls?.ca), await bytes(tls?.certificate), await bytes(tls?.key)]
-      const own = {
+      const tlsOptions = {
         ...(tls?.serverName !== undefined && { serverNameOverride: tls.serverName }),
         ...(ca && { serverRootCACertificate: ca }),
         ...(crt && key && { clientCertPair: { crt, key } }),
       }
-      return { address, ...((tls || apiKey) && { tls: own }), ...(apiKey !== undefined && { apiKey: await secret(apiKey) }) }
+      return { address, ...((tls || apiKey) && { tls: tlsOptions }), ...(apiKey !== undefined && { apiKey: await secret(apiKey) }) }
     },
   }
 }
 
-const CALL_MS = 60_000
+const CALL_TIMEOUT_MS = 60_000
 
 /**
  * Opens a session, runs `work`, and closes the connection.
@@ -51,19 +54,25 @@ const CALL_MS = 60_000
  * @throws SOURCE_UNFIT if the server rejects a call.
  * @throws CANCELLED if `signal` is aborted.
  */
-export async function withTemporal<T>(place: Place, signal: AbortSignal | undefined, work: (session: Session) => Promise<T>): Promise<T> {
-  if (signal?.aborted) throw cancelled(place, signal.reason)
-  const connection = await open(place)
+export async function withNamespaceSession<T>(
+  endpoint: NamespaceEndpoint,
+  signal: AbortSignal | undefined,
+  work: (session: NamespaceSession) => Promise<T>,
+): Promise<T> {
+  if (signal?.aborted) throw cancelledError(endpoint, signal.reason)
+  const connection = await openConnection(endpoint)
   const ask = async <R>(call: (connection: Connection) => Promise<R>): Promise<R> => {
     // The client never removes its listener from an abort signal, so use a new signal per call.
-    const own = new AbortController()
-    const stop = () => own.abort()
+    const callController = new AbortController()
+    const stop = () => callController.abort()
     signal?.addEventListener('abort', stop, { once: true })
     try {
-      if (signal?.aborted) throw cancelled(place, signal.reason)
-      return await connection.withDeadline(Date.now() + CALL_MS, () => connection.withAbortSignal(own.signal, () => call(connection)))
+      if (signal?.aborted) throw cancelledError(endpoint, signal.reason)
+      return await connection.withDeadline(Date.now() + CALL_TIMEOUT_MS, () =>
+        connection.withAbortSignal(callController.signal, () => call(connection)),
+      )
     } catch (error) {
-      throw signal?.aborted ? cancelled(place, error) : meaning(place, error)
+      throw signal?.aborted ? cancelledError(endpoint, error) : toSourceError(endpoint, error)
     } finally {
       signal?.removeEventListener('abort', stop)
     }
@@ -76,43 +85,43 @@ export async function withTemporal<T>(place: Place, signal: AbortSignal | undefi
         }),
     )
   try {
-    return await work({ address: place.address, namespace: place.namespace, ask, askRaw })
+    return await work({ address: endpoint.address, namespace: endpoint.namespace, ask, askRaw })
   } finally {
     await connection.close()
   }
 }
 
-async function open(place: Place): Promise<Connection> {
-  const options = await place.options()
+async function openConnection(endpoint: NamespaceEndpoint): Promise<Connection> {
+  const options = await endpoint.options()
   try {
     return await Connection.connect({ ...options, connectTimeout: '10s' })
   } catch (cause) {
-    throw meaning(place, cause)
+    throw toSourceError(endpoint, cause)
   }
 }
 
-const cancelled = ({ address }: Place, cause: unknown): HoldfastError =>
+const cancelledError = ({ address }: NamespaceEndpoint, cause: unknown): HoldfastError =>
   new HoldfastError('CANCELLED', `the work on Temporal at ${address} was cancelled`, { object: address, cause })
 
 /** gRPC status codes. */
 export const GRPC = { notFound: 5, alreadyExists: 6, permissionDenied: 7, unauthenticated: 16 } as const
-const PASSING = [4, 8, 14]
+const TRANSIENT_GRPC_CODES = [4, 8, 14]
 
 /** Returns the gRPC status code of an error, or of the cause of a `HoldfastError`. Returns undefined for other errors. */
-export function refusalOf(error: unknown): number | undefined {
+export function getGrpcStatusCode(error: unknown): number | undefined {
   const cause = error instanceof HoldfastError ? error.cause : error
   return isGrpcServiceError(cause) ? cause.code : undefined
 }
 
-function meaning({ address, namespace }: Place, cause: unknown): HoldfastError {
+function toSourceError({ address, namespace }: NamespaceEndpoint, cause: unknown): HoldfastError {
   if (cause instanceof HoldfastError) return cause
-  const code = refusalOf(cause)
-  const said = isGrpcServiceError(cause) ? cause.details || cause.message : messageOf(cause)
+  const code = getGrpcStatusCode(cause)
+  const detail = isGrpcServiceError(cause) ? cause.details || cause.message : messageOf(cause)
   // A failed connection attempt has no gRPC status code.
-  if (code === undefined || PASSING.includes(code))
-    return new HoldfastError('SOURCE_UNREACHABLE', `Temporal at ${address} does not answer: ${said}`, { object: address, cause })
+  if (code === undefined || TRANSIENT_GRPC_CODES.includes(code))
+    return new HoldfastError('SOURCE_UNREACHABLE', `Temporal at ${address} does not answer: ${detail}`, { object: address, cause })
   const denied = code === GRPC.permissionDenied || code === GRPC.unauthenticated
-  return new HoldfastError('SOURCE_UNFIT', `Temporal at ${address}, namespace ${namespace}: ${said}`, {
+  return new HoldfastError('SOURCE_UNFIT', `Temporal at ${address}, namespace ${namespace}: ${detail}`, {
     object: namespace,
     ...(denied && { next: 'set an apiKey or a certificate of the source that may read the namespace, and write to it for a restore' }),
     cause,

@@ -1,7 +1,7 @@
 /** Derives the Temporal schedules from the configuration. Performs no I/O. */
 import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
 import type { Duration } from '@temporalio/common'
-import { copiesOf } from '../config/copies.ts'
+import { listReplicaTargets } from '../config/copies.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { type Calendar, parseCalendar } from '../core/calendar.ts'
 import { kindOfSchedule } from '../core/ids.ts'
@@ -55,62 +55,68 @@ const POLICY: Record<DesiredSchedule['workflowType'], { catchupWindow: Duration;
   notify: { catchupWindow: '1 minute', jitter: '1 second' },
 }
 
-const READINESS = 'every 30m'
+const READINESS_CALENDAR = 'every 30m'
 /** How often `backupWhenDue` checks whether a source has enough new entries. */
-const DUE = 'every 1m'
+const DUE_CHECK_CALENDAR = 'every 1m'
 /** How often incidents are evaluated and notifications are sent. */
-const NOTIFY = 'every 1m'
+const NOTIFY_CALENDAR = 'every 1m'
 
-type Wanted = Pick<DesiredSchedule, 'workflowType' | 'input'> & { of: string; name?: string; calendar: string; timezone?: string }
+type ScheduleDraft = Pick<DesiredSchedule, 'workflowType' | 'input'> & { of: string; name?: string; calendar: string; timezone?: string }
 
 /** Returns all schedules that the configuration requires, sorted by ID. */
 export function planSchedules(config: Config): DesiredSchedule[] {
-  const wanted = [
+  const drafts = [
     ...Object.entries(config.sources).flatMap(([name, source]) => [
-      ...ofSchedules(name, source),
-      ...ofEntries(name, source),
-      ...ofProofs(name, source),
-      ...ofCopies(name, source),
+      ...planSourceSchedules(name, source),
+      ...planDueCheck(name, source),
+      ...planVerifications(name, source),
+      ...planReplication(name, source),
     ]),
-    ...Object.entries(config.sets).flatMap(([set, { schedule }]): Wanted[] =>
+    ...Object.entries(config.sets).flatMap(([set, { schedule }]): ScheduleDraft[] =>
       schedule ? [{ of: set, name: 'set', workflowType: 'backupSet', input: { set, kind: 'scheduled' }, ...schedule }] : [],
     ),
     ...Object.keys(config.failoverGroups).map(
-      (group): Wanted => ({ of: group, name: 'readiness', workflowType: 'evaluateReadiness', input: { group }, calendar: READINESS }),
+      (group): ScheduleDraft => ({
+        of: group,
+        name: 'readiness',
+        workflowType: 'evaluateReadiness',
+        input: { group },
+        calendar: READINESS_CALENDAR,
+      }),
     ),
-    ...ofKeys(config),
-    ...ofIncidents(config),
+    ...planKeyCheck(config),
+    ...planNotifySchedule(config),
   ]
-  return wanted.map((one) => complete(one, CONTROL_QUEUE)).sort((a, b) => (a.id < b.id ? -1 : 1))
+  return drafts.map((one) => completeDraft(one, CONTROL_QUEUE)).sort((a, b) => (a.id < b.id ? -1 : 1))
 }
 
-function ofSchedules(source: string, { schedules }: SourceConfig): Wanted[] {
+function planSourceSchedules(source: string, { schedules }: SourceConfig): ScheduleDraft[] {
   return Object.entries(schedules).map(([name, { calendar, timezone }]) => ({
     of: source,
     name,
     calendar,
     timezone,
-    ...workOf(name, source),
+    ...selectWorkflow(name, source),
   }))
 }
 
-function ofEntries(source: string, config: SourceConfig): Wanted[] {
+function planDueCheck(source: string, config: SourceConfig): ScheduleDraft[] {
   if (!('every' in config) || !config.every) return []
-  return [{ of: source, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE }]
+  return [{ of: source, name: 'entries', workflowType: 'backupWhenDue', input: { source, kind: 'snapshot' }, calendar: DUE_CHECK_CALENDAR }]
 }
 
-function ofKeys({ encryption: { check }, sources }: Config): Wanted[] {
+function planKeyCheck({ encryption: { check }, sources }: Config): ScheduleDraft[] {
   if (check === false || Object.keys(sources).length === 0) return []
   return [{ of: 'keys', workflowType: 'checkKeys', input: {}, calendar: check }]
 }
 
-function ofIncidents({ notifications: { channels, heartbeat }, sources }: Config): Wanted[] {
-  const isHeard =
+function planNotifySchedule({ notifications: { channels, heartbeat }, sources }: Config): ScheduleDraft[] {
+  const hasReceivers =
     Object.keys(channels).length > 0 || heartbeat !== undefined || Object.values(sources).some(({ ping }) => ping !== undefined)
-  return isHeard ? [{ of: 'incidents', workflowType: 'notify', input: {}, calendar: NOTIFY }] : []
+  return hasReceivers ? [{ of: 'incidents', workflowType: 'notify', input: {}, calendar: NOTIFY_CALENDAR }] : []
 }
 
-function workOf(name: string, source: string): Pick<Wanted, 'workflowType' | 'input'> {
+function selectWorkflow(name: string, source: string): Pick<ScheduleDraft, 'workflowType' | 'input'> {
   switch (name) {
     case 'walSwitch':
     case 'retention':
@@ -122,8 +128,8 @@ function workOf(name: string, source: string): Pick<Wanted, 'workflowType' | 'in
   }
 }
 
-function ofProofs(source: string, { verify }: SourceConfig): Wanted[] {
-  return (['read', 'restore'] as const).flatMap((depth): Wanted[] => {
+function planVerifications(source: string, { verify }: SourceConfig): ScheduleDraft[] {
+  return (['read', 'restore'] as const).flatMap((depth): ScheduleDraft[] => {
     const calendar = verify[depth]
     return calendar === undefined
       ? []
@@ -131,19 +137,19 @@ function ofProofs(source: string, { verify }: SourceConfig): Wanted[] {
   })
 }
 
-function ofCopies(source: string, config: SourceConfig): Wanted[] {
-  return copiesOf(config).flatMap(({ to, schedule }): Wanted[] =>
+function planReplication(source: string, config: SourceConfig): ScheduleDraft[] {
+  return listReplicaTargets(config).flatMap(({ to, schedule }): ScheduleDraft[] =>
     schedule ? [{ of: source, name: `copy-${to}`, workflowType: 'copyPoints', input: { source, to }, ...schedule }] : [],
   )
 }
 
-function complete({ of, name, calendar, timezone = 'UTC', workflowType, input }: Wanted, taskQueue: string): DesiredSchedule {
-  const place = name === undefined ? of : `${of}/${name}`
+function completeDraft({ of, name, calendar, timezone = 'UTC', workflowType, input }: ScheduleDraft, taskQueue: string): DesiredSchedule {
+  const fullName = name === undefined ? of : `${of}/${name}`
   return {
-    id: `${SCHEDULE_PREFIX}${place}`,
+    id: `${SCHEDULE_PREFIX}${fullName}`,
     workflowType,
     input,
-    workflowId: `${workflowType}/${place}`,
+    workflowId: `${workflowType}/${fullName}`,
     taskQueue,
     summary: `${name === undefined ? of : `${name} of ${of}`}, ${calendar} ${timezone}`,
     calendar: parseCalendar(calendar),

@@ -9,7 +9,7 @@ import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@t
 import { readBundle } from '../drivers/temporal/read-bundle.ts'
 
 /** The input of this program, as JSON on stdin. `at` is the index of a history in its bundle `file`. */
-export interface ReplayOrder {
+export interface ReplayRequest {
   workflowsPath: string
   /** The path of an existing, empty file for the results. */
   verdicts: string
@@ -21,22 +21,22 @@ export interface ReplayVerdict {
   error?: string
 }
 
-const { workflowsPath, verdicts, histories } = JSON.parse(await text(process.stdin)) as ReplayOrder
+const { workflowsPath, verdicts, histories } = JSON.parse(await text(process.stdin)) as ReplayRequest
 Runtime.install({ logger: new DefaultLogger('WARN') })
 
-async function* decoded(): ReplayHistoriesIterable {
+async function* decodeHistories(): ReplayHistoriesIterable {
   for (const { workflowId, file, at } of histories)
-    yield { workflowId, history: proto.temporal.api.history.v1.History.decode(await historyAt(file, at)) }
+    yield { workflowId, history: proto.temporal.api.history.v1.History.decode(await readHistory(file, at)) }
 }
 
-async function historyAt(file: string, wanted: number): Promise<Buffer> {
+async function readHistory(file: string, index: number): Promise<Buffer> {
   let at = 0
-  for await (const bytes of readBundle(file)) if (at++ === wanted) return bytes
-  throw new Error(`${file} has no history ${wanted}`)
+  for await (const bytes of readBundle(file)) if (at++ === index) return bytes
+  throw new Error(`${file} has no history ${index}`)
 }
 
 // Results arrive in the order of completion.
-for await (const { runId, error } of Worker.runReplayHistories({ workflowsPath }, decoded())) {
+for await (const { runId, error } of Worker.runReplayHistories({ workflowsPath }, decodeHistories())) {
   const { type, workflowId } = histories.find((history) => history.runId === runId) ?? { type: 'unknown', workflowId: 'unknown' }
   const verdict: ReplayVerdict = { run: `${type} ${workflowId}/${runId}`, ...(error && { error: error.message }) }
   await appendFile(verdicts, `${JSON.stringify(verdict)}\n`)

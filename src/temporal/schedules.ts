@@ -29,7 +29,7 @@ export interface ScheduleChanges {
  * The memo key for the hash that detects changed schedules. A hash is needed because the server normalizes the schedule that `describe`
  * returns. It is stored in the workflow's memo, because an update cannot change the schedule's own memo.
  */
-const HASH = 'holdfastSchedule'
+const HASH_MEMO_KEY = 'holdfastSchedule'
 
 /**
  * Applies the configured schedules and returns the changes. With `dryRun`, only computes them.
@@ -37,44 +37,44 @@ const HASH = 'holdfastSchedule'
  * A paused schedule stays paused. An obsolete schedule is deleted only if it has the Holdfast prefix and uses the control task queue.
  */
 export async function reconcileSchedules(client: Client, config: Config, { dryRun }: { dryRun: boolean }): Promise<ScheduleChanges> {
-  const wanted = planSchedules(config)
+  const desired = planSchedules(config)
   const changes: ScheduleChanges = { create: [], update: [], delete: [], unchanged: [] }
-  for (const schedule of wanted) {
-    const there = await describe(client, schedule.id)
-    const change = !there ? 'create' : there.action.memo?.[HASH] === hashOf(schedule) ? 'unchanged' : 'update'
+  for (const schedule of desired) {
+    const existing = await describeSchedule(client, schedule.id)
+    const change = !existing ? 'create' : existing.action.memo?.[HASH_MEMO_KEY] === hashSchedule(schedule) ? 'unchanged' : 'update'
     changes[change].push(schedule.id)
     if (dryRun || change === 'unchanged') continue
-    if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...optionsOf(schedule) })
-    else await update(client, schedule)
+    if (change === 'create') await client.schedule.create({ scheduleId: schedule.id, ...buildDefinition(schedule) })
+    else await updateSchedule(client, schedule)
   }
-  for (const id of await unwanted(client, config, wanted)) {
+  for (const id of await findObsoleteSchedules(client, config, desired)) {
     changes.delete.push(id)
-    if (!dryRun) await remove(client, id)
+    if (!dryRun) await deleteSchedule(client, id)
   }
   return changes
 }
 
-async function update(client: Client, schedule: DesiredSchedule): Promise<void> {
-  const options = optionsOf(schedule)
+async function updateSchedule(client: Client, schedule: DesiredSchedule): Promise<void> {
+  const options = buildDefinition(schedule)
   const note = options.state?.note
   await client.schedule
     .getHandle(schedule.id)
     .update(({ state }) => ({ ...options, state: state.paused ? { paused: true, note: state.note } : { note } }))
 }
 
-async function unwanted(client: Client, _config: Config, wanted: DesiredSchedule[]): Promise<string[]> {
-  const keep = new Set(wanted.map(({ id }) => id))
+async function findObsoleteSchedules(client: Client, _config: Config, desired: DesiredSchedule[]): Promise<string[]> {
+  const keep = new Set(desired.map(({ id }) => id))
   const found: string[] = []
   for await (const { scheduleId } of client.schedule.list()) {
     if (!scheduleId.startsWith(SCHEDULE_PREFIX) || keep.has(scheduleId)) continue
     // The listing is eventually consistent and may include deleted schedules.
-    const there = await describe(client, scheduleId)
-    if (there?.action.taskQueue === CONTROL_QUEUE) found.push(scheduleId)
+    const existing = await describeSchedule(client, scheduleId)
+    if (existing?.action.taskQueue === CONTROL_QUEUE) found.push(scheduleId)
   }
   return found.sort()
 }
 
-async function remove(client: Client, id: string): Promise<void> {
+async function deleteSchedule(client: Client, id: string): Promise<void> {
   try {
     await client.schedule.getHandle(id).delete()
   } catch (error) {
@@ -82,7 +82,7 @@ async function remove(client: Client, id: string): Promise<void> {
   }
 }
 
-async function describe(client: Client, id: string): Promise<ScheduleDescription | undefined> {
+async function describeSchedule(client: Client, id: string): Promise<ScheduleDescription | undefined> {
   try {
     return await client.schedule.getHandle(id).describe()
   } catch (error) {
@@ -91,14 +91,14 @@ async function describe(client: Client, id: string): Promise<ScheduleDescription
   }
 }
 
-type Options = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
+type ScheduleDefinition = Omit<ScheduleOptions<ScheduleOptionsStartWorkflowAction<Workflow>>, 'scheduleId'>
 
-function optionsOf(schedule: DesiredSchedule): Options {
-  const options = withoutHash(schedule)
-  return { ...options, action: { ...options.action, memo: { [HASH]: hashOf(schedule) } } }
+function buildDefinition(schedule: DesiredSchedule): ScheduleDefinition {
+  const options = buildDefinitionWithoutHash(schedule)
+  return { ...options, action: { ...options.action, memo: { [HASH_MEMO_KEY]: hashSchedule(schedule) } } }
 }
 
-function withoutHash({
+function buildDefinitionWithoutHash({
   workflowType,
   workflowId,
   taskQueue,
@@ -108,7 +108,7 @@ function withoutHash({
   timezone,
   jitter,
   catchupWindow,
-}: DesiredSchedule): Options {
+}: DesiredSchedule): ScheduleDefinition {
   const { instead, skip } = clockChangeSpec({ calendar, timezone })
   return {
     spec: { calendars: [calendar, ...instead], ...(skip.length > 0 && { skip }), timezone, jitter },
@@ -120,9 +120,9 @@ function withoutHash({
 }
 
 // Hashes the complete definition, so that a Holdfast version with different settings also updates existing schedules.
-function hashOf(schedule: DesiredSchedule): string {
+function hashSchedule(schedule: DesiredSchedule): string {
   return createHash('sha256')
-    .update(canonicalize(withoutHash(schedule)) ?? '')
+    .update(canonicalize(buildDefinitionWithoutHash(schedule)) ?? '')
     .digest('hex')
     .slice(0, 32)
 }

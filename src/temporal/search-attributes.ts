@@ -6,12 +6,20 @@ import { HoldfastError, messageOf } from '../core/errors.ts'
 import { until } from '../process/wait.ts'
 
 type Attribute = { name: string; type: SearchAttributeType }
-type Known = Readonly<Record<string, number>>
+type RegisteredAttributes = Readonly<Record<string, number>>
 
 /** The numbers of the attribute types in Temporal's protocol. */
-const WIRE: Record<SearchAttributeType, number> = { TEXT: 1, KEYWORD: 2, INT: 3, DOUBLE: 4, BOOL: 5, DATETIME: 6, KEYWORD_LIST: 7 }
+const PROTOCOL_TYPES: Record<SearchAttributeType, number> = {
+  TEXT: 1,
+  KEYWORD: 2,
+  INT: 3,
+  DOUBLE: 4,
+  BOOL: 5,
+  DATETIME: 6,
+  KEYWORD_LIST: 7,
+}
 
-const WANTED: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTES)
+const REQUIRED_ATTRIBUTES: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTES)
 
 /**
  * Registers the missing search attributes and returns their names. Idempotent. With `dryRun`, only returns the names.
@@ -20,10 +28,10 @@ const WANTED: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTES)
  */
 export async function registerSearchAttributes(client: Client, { dryRun = false } = {}): Promise<string[]> {
   const { namespace } = client.options
-  const missing = missingOf(await knownTo(client), namespace)
+  const missing = findMissingAttributes(await listRegisteredAttributes(client), namespace)
   const names = missing.map(({ name }) => name)
   if (missing.length === 0 || dryRun) return names
-  const searchAttributes = Object.fromEntries(missing.map(({ name, type }) => [name, WIRE[type]]))
+  const searchAttributes = Object.fromEntries(missing.map(({ name, type }) => [name, PROTOCOL_TYPES[type]]))
   try {
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes })
   } catch (cause) {
@@ -34,7 +42,8 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
         object: namespace,
         next: missing
           .map(
-            ({ name, type }) => `temporal operator search-attribute create --namespace ${namespace} --name ${name} --type ${titled(type)}`,
+            ({ name, type }) =>
+              `temporal operator search-attribute create --namespace ${namespace} --name ${name} --type ${toCliTypeName(type)}`,
           )
           .join('\n'),
         cause,
@@ -42,7 +51,7 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
     )
   }
   // The server may report success before the attributes are listed, so poll until they appear.
-  await until(async () => missingOf(await knownTo(client), namespace).length === 0, {
+  await until(async () => findMissingAttributes(await listRegisteredAttributes(client), namespace).length === 0, {
     timeoutMs: 30_000,
     everyMs: 100,
     what: `the search attributes of the namespace "${namespace}"`,
@@ -50,27 +59,27 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
   return names
 }
 
-async function knownTo(client: Client): Promise<Known> {
+async function listRegisteredAttributes(client: Client): Promise<RegisteredAttributes> {
   const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
   return customAttributes
 }
 
-function missingOf(known: Known, namespace: string): Attribute[] {
-  for (const { name, type } of WANTED) {
-    if (known[name] === undefined || known[name] === WIRE[type]) continue
+function findMissingAttributes(registered: RegisteredAttributes, namespace: string): Attribute[] {
+  for (const { name, type } of REQUIRED_ATTRIBUTES) {
+    if (registered[name] === undefined || registered[name] === PROTOCOL_TYPES[type]) continue
     throw new HoldfastError(
       'NOT_READY',
-      `the search attribute ${name} in the Temporal namespace "${namespace}" does not have the type ${titled(type)}`,
+      `the search attribute ${name} in the Temporal namespace "${namespace}" does not have the type ${toCliTypeName(type)}`,
       {
         object: name,
         next: `temporal operator search-attribute remove --namespace ${namespace} --name ${name}`,
       },
     )
   }
-  return WANTED.filter(({ name }) => known[name] === undefined)
+  return REQUIRED_ATTRIBUTES.filter(({ name }) => registered[name] === undefined)
 }
 
 /** Converts a type to the spelling of the Temporal CLI, such as `KEYWORD_LIST` to `KeywordList`. */
-function titled(type: SearchAttributeType): string {
+function toCliTypeName(type: SearchAttributeType): string {
   return type.toLowerCase().replace(/(?:^|_)(\w)/g, (_, letter: string) => letter.toUpperCase())
 }

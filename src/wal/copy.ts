@@ -1,16 +1,16 @@
 /** Replicates archived WAL files to another repository with unchanged keys and bytes, so that a fetch can read from either. */
-import { openRecord } from '../catalog/records.ts'
+import { parseSignedRecord } from '../catalog/records.ts'
 import { mapConcurrently } from '../catalog/concurrent.ts'
-import { type SendOptions, sendObjects } from '../catalog/copy-objects.ts'
-import { HoldfastError, isUnsound } from '../core/errors.ts'
-import { readAll, type Store } from '../storage/store.ts'
-import { parseWalName, recordKeyOf } from './names.ts'
-import { type ReadingArchive, walRecordSchema } from './record.ts'
+import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/copy-objects.ts'
+import { HoldfastError, isIntegrityError } from '../core/errors.ts'
+import { readObject, type Store } from '../storage/store.ts'
+import { parseWalName, walRecordKey } from './names.ts'
+import { type ReadableWalArchive, walRecordSchema } from './record.ts'
 
 /** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
-const ROUND = 64
+const BATCH_SIZE = 64
 
-export interface WalCopied {
+export interface WalReplicationResult {
   segments: number
   bytes: number
   /** Files that were skipped because the original is damaged or has an invalid signature. */
@@ -23,22 +23,22 @@ export interface WalCopied {
  *
  * @throws STORE_CONFLICT if the destination has a different record for a file.
  */
-export async function copyWal(
-  from: ReadingArchive & { store: Store },
+export async function replicateWal(
+  from: ReadableWalArchive & { store: Store },
   to: Store,
   names: readonly string[],
-  options: SendOptions,
-): Promise<WalCopied> {
-  const done: WalCopied = { segments: 0, bytes: 0, unsound: [] }
-  for (let at = 0; at < names.length; at += ROUND) {
+  options: ReplicateObjectsOptions,
+): Promise<WalReplicationResult> {
+  const done: WalReplicationResult = { segments: 0, bytes: 0, unsound: [] }
+  for (let at = 0; at < names.length; at += BATCH_SIZE) {
     options.signal?.throwIfAborted()
-    await mapConcurrently(names.slice(at, at + ROUND), async (name) => {
+    await mapConcurrently(names.slice(at, at + BATCH_SIZE), async (name) => {
       try {
-        const size = await copyOne(from, to, name, options)
+        const size = await replicateWalFile(from, to, name, options)
         done.segments += 1
         done.bytes += size
       } catch (error) {
-        if (!isUnsound(error)) throw error
+        if (!isIntegrityError(error)) throw error
         done.unsound.push({ name, message: error.message })
       }
     })
@@ -47,18 +47,18 @@ export async function copyWal(
   return done
 }
 
-async function copyOne(
-  { archive, store, verifier }: ReadingArchive & { store: Store },
+async function replicateWalFile(
+  { archive, store, verifier }: ReadableWalArchive & { store: Store },
   to: Store,
   name: string,
-  options: SendOptions,
+  options: ReplicateObjectsOptions,
 ): Promise<number> {
-  const key = recordKeyOf(archive, parseWalName(name))
-  const bytes = await readAll(store, key)
-  const { artifact } = openRecord(verifier, walRecordSchema, key, bytes).record
+  const key = walRecordKey(archive, parseWalName(name))
+  const bytes = await readObject(store, key)
+  const { artifact } = parseSignedRecord(verifier, walRecordSchema, key, bytes).record
   const { onProgress: _, ...quiet } = options
-  await sendObjects(store, to, [artifact], quiet)
-  if ((await to.put(key, bytes, { ifAbsent: true })) === 'exists' && !(await readAll(to, key)).equals(bytes))
+  await replicateObjects(store, to, [artifact], quiet)
+  if ((await to.put(key, bytes, { ifAbsent: true })) === 'exists' && !(await readObject(to, key)).equals(bytes))
     throw new HoldfastError('STORE_CONFLICT', `Cannot copy ${name} to ${to.name}: a different record is at ${key}; it was kept`, {
       object: key,
     })

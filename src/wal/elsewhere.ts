@@ -1,11 +1,11 @@
 /** What is damaged in one repository, another one may have whole. */
-import { HoldfastError, isUnsound } from '../core/errors.ts'
-import type { FetchingArchive } from './fetch.ts'
+import { HoldfastError, isIntegrityError } from '../core/errors.ts'
+import type { FetchableWalArchive } from './fetch.ts'
 
-export interface Found<T> {
+export interface WalFallbackResult<T> {
   found: T
   /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
-  instead?: { place: FetchingArchive; why: string }
+  instead?: { place: FetchableWalArchive; why: string }
 }
 
 /**
@@ -14,13 +14,16 @@ export interface Found<T> {
  *
  * @throws The original error if no repository returns a value.
  */
-export async function readWhole<T>(archive: FetchingArchive, read: (place: FetchingArchive) => Promise<T>): Promise<Found<T>> {
+export async function readWalWithFallback<T>(
+  archive: FetchableWalArchive,
+  read: (place: FetchableWalArchive) => Promise<T>,
+): Promise<WalFallbackResult<T>> {
   try {
     return { found: await read(archive) }
   } catch (error) {
-    if (!isUnsound(error)) throw error
+    if (!isIntegrityError(error)) throw error
     for (const place of (await archive.places?.()) ?? []) {
-      const found = await read(place).catch(unhelpful)
+      const found = await read(place).catch(ignoreReplicaError)
       if (found !== undefined) return { found, instead: { place, why: error.message } }
     }
     throw error
@@ -28,6 +31,6 @@ export async function readWhole<T>(archive: FetchingArchive, read: (place: Fetch
 }
 
 /** Ignores every `HoldfastError` except cancellation, so that the next repository is tried. */
-function unhelpful(error: unknown): undefined {
+function ignoreReplicaError(error: unknown): undefined {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }

@@ -4,17 +4,17 @@ import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { createSource } from '../pipeline/read.ts'
+import { createArtifactSource } from '../pipeline/read.ts'
 import { archivePrefix, parseWalName } from './names.ts'
-import { findRecord, type ReadingArchive, type WalRecord } from './record.ts'
+import { findWalRecord, type ReadableWalArchive, type WalRecord } from './record.ts'
 
 /** A WAL archive with the identity needed to decrypt its files. */
-export interface FetchingArchive extends ReadingArchive {
+export interface FetchableWalArchive extends ReadableWalArchive {
   identityFile: string | undefined
   /** The name of the replica repository, if a replica is read instead of the archive's own repository. */
   copyIn?: string
   /** Returns one archive for each reachable repository that has this WAL. Absent if only one repository is configured. */
-  places?(): Promise<FetchingArchive[]>
+  places?(): Promise<FetchableWalArchive[]>
 }
 
 /**
@@ -25,33 +25,33 @@ export interface FetchingArchive extends ReadingArchive {
  * @throws INTEGRITY or SIGNATURE_INVALID if the file or its record is damaged.
  */
 export async function fetchWal(
-  archive: FetchingArchive,
+  archive: FetchableWalArchive,
   name: string,
   destination: string,
   signal?: AbortSignal,
 ): Promise<WalRecord | undefined> {
-  const record = await findRecord(archive, parseWalName(name))
+  const record = await findWalRecord(archive, parseWalName(name))
   if (!record) {
-    await requireSome(archive)
+    await requireNonEmptyArchive(archive)
     return undefined
   }
-  const aside = `${destination}${ASIDE}${process.pid}-${randomBytes(4).toString('hex')}`
-  await removeLeft(destination)
+  const tempPath = `${destination}${TEMP_FILE_INFIX}${process.pid}-${randomBytes(4).toString('hex')}`
+  await removeStaleTempFiles(destination)
   try {
-    await write(archive, record, aside, signal)
-    await rename(aside, destination)
+    await writeVerifiedFile(archive, record, tempPath, signal)
+    await rename(tempPath, destination)
     return record
   } catch (error) {
-    throw error instanceof HoldfastError ? error : unwritable(destination, error, signal)
+    throw error instanceof HoldfastError ? error : toWriteError(destination, error, signal)
   } finally {
-    await rm(aside, { force: true })
+    await rm(tempPath, { force: true })
   }
 }
 
-const ASIDE = '.holdfast-'
+const TEMP_FILE_INFIX = '.holdfast-'
 
 /** Returns true if the archive contains at least one object. */
-export async function holdsSome({ archive, store }: Pick<ReadingArchive, 'archive' | 'store'>): Promise<boolean> {
+export async function hasWalObjects({ archive, store }: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<boolean> {
   for await (const _ of store.list(archivePrefix(archive))) return true
   return false
 }
@@ -59,16 +59,21 @@ export async function holdsSome({ archive, store }: Pick<ReadingArchive, 'archiv
 /**
  * Throws NOT_FOUND if the archive is empty. Only a listing shows this, because a missing bucket and a missing object give the same error.
  */
-async function requireSome({ archive, store }: FetchingArchive): Promise<void> {
-  if (await holdsSome({ archive, store })) return
+async function requireNonEmptyArchive({ archive, store }: FetchableWalArchive): Promise<void> {
+  if (await hasWalObjects({ archive, store })) return
   throw new HoldfastError('NOT_FOUND', `the archive ${archive} is empty`, {
     object: archivePrefix(archive),
     next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
   })
 }
 
-async function write(archive: FetchingArchive, { artifact }: WalRecord, path: string, signal: AbortSignal | undefined): Promise<void> {
-  const source = createSource({ store: archive.store, identityFile: archive.identityFile, ...(signal && { signal }) })
+async function writeVerifiedFile(
+  archive: FetchableWalArchive,
+  { artifact }: WalRecord,
+  path: string,
+  signal: AbortSignal | undefined,
+): Promise<void> {
+  const source = createArtifactSource({ store: archive.store, identityFile: archive.identityFile, ...(signal && { signal }) })
   const hasher = new Blake3Hasher()
   const plain = await source.read(artifact)
   const file = await open(path, 'wx', 0o600)
@@ -95,15 +100,15 @@ async function write(archive: FetchingArchive, { artifact }: WalRecord, path: st
 }
 
 /** Removes the temporary files of killed fetches. Keeps those whose process is still running. */
-async function removeLeft(destination: string): Promise<void> {
-  const begin = `${basename(destination)}${ASIDE}`
+async function removeStaleTempFiles(destination: string): Promise<void> {
+  const begin = `${basename(destination)}${TEMP_FILE_INFIX}`
   for (const entry of await readdir(dirname(destination)).catch(() => [])) {
     const pid = entry.startsWith(begin) ? Number.parseInt(entry.slice(begin.length), 10) : undefined
-    if (pid !== undefined && !isAlive(pid)) await rm(join(dirname(destination), entry), { force: true })
+    if (pid !== undefined && !isProcessAlive(pid)) await rm(join(dirname(destination), entry), { force: true })
   }
 }
 
-function isAlive(pid: number): boolean {
+function isProcessAlive(pid: number): boolean {
   try {
     process.kill(pid, 0)
     return true
@@ -112,7 +117,7 @@ function isAlive(pid: number): boolean {
   }
 }
 
-function unwritable(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
+function toWriteError(destination: string, error: unknown, signal: AbortSignal | undefined): HoldfastError {
   if (signal?.aborted)
     return new HoldfastError('CANCELLED', `${destination} was not written, because the command was stopped`, { cause: error })
   const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'

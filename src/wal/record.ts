@@ -1,11 +1,11 @@
 /** The record beside each archived file: signed, written once, last. What has no record is not archived. */
 import { z } from 'zod'
-import { misplaced, readRecord } from '../catalog/records.ts'
+import { misplacedRecordError, readRecord } from '../catalog/records.ts'
 import type { Verifier } from '../catalog/signing.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { artifactSchema } from '../core/records.ts'
-import type { Reader } from '../storage/store.ts'
-import { recordKeyOf, type WalName } from './names.ts'
+import type { StoreReader } from '../storage/store.ts'
+import { walRecordKey, type WalName } from './names.ts'
 
 /** The signed record of an archived file. It is written once, after the data; a file without a record is not archived. */
 export const walRecordSchema = z.looseObject({
@@ -26,9 +26,9 @@ export const walRecordSchema = z.looseObject({
 export type WalRecord = z.infer<typeof walRecordSchema>
 
 /** The name, store and signature verifier needed to read the records of a WAL archive. */
-export interface ReadingArchive {
+export interface ReadableWalArchive {
   archive: string
-  store: Reader
+  store: StoreReader
   verifier: Verifier
 }
 
@@ -37,8 +37,8 @@ export interface ReadingArchive {
  *
  * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid or belongs to another file.
  */
-export async function findRecord({ archive, store, verifier }: ReadingArchive, name: WalName): Promise<WalRecord | undefined> {
-  const key = recordKeyOf(archive, name)
+export async function findWalRecord({ archive, store, verifier }: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> {
+  const key = walRecordKey(archive, name)
   const record = await readRecord({ store, verifier }, walRecordSchema, key).then(
     (read) => read.record,
     (error: unknown) => {
@@ -48,6 +48,6 @@ export async function findRecord({ archive, store, verifier }: ReadingArchive, n
   )
   // A valid record that was copied from another name or archive would supply the wrong WAL.
   if (record && (record.archive !== archive || record.name !== name.name))
-    throw misplaced(key, `it belongs to ${record.archive} ${record.name}`)
+    throw misplacedRecordError(key, `it belongs to ${record.archive} ${record.name}`)
   return record
 }

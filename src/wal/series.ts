@@ -3,9 +3,9 @@
  *
  * Names form a sequence only if they match the configured pattern, or if at least half of them are consecutive.
  */
-import { byEntries, type Entries, entriesOf, type Gap, gapsIn } from '../core/log.ts'
+import { compareEntryRanges, type EntryRange, parseEntryRange, type EntryGap, findEntryGaps } from '../core/log.ts'
 
-export interface Series {
+export interface SegmentSeries {
   /** The common shape of the names, with `*` for each number, or the configured pattern. */
   form: string
   counts: 'decimal' | 'hexadecimal' | 'entries'
@@ -16,49 +16,49 @@ export interface Series {
   gaps: { from: string; to: string; missing: number }[]
 }
 
-export interface Read {
-  series: Series[]
+export interface SeriesAnalysis {
+  series: SegmentSeries[]
   /** Names that belong to no series, so that gaps cannot be detected. */
   unread: string[]
 }
 
 /** Groups names into series. `names` is the optional configured regular expression, with the capture groups `first` and `last`. */
-export function readSeries(all: readonly string[], names?: string): Read {
-  const read: Read = { series: [], unread: [...all] }
-  const take = (groups: Group[]) => {
+export function detectSeries(all: readonly string[], names?: string): SeriesAnalysis {
+  const read: SeriesAnalysis = { series: [], unread: [...all] }
+  const take = (groups: NameGroup[]) => {
     const taken = new Set(groups.flatMap(({ members }) => members.map(({ name }) => name)))
-    read.series.push(...groups.map(seriesOf))
+    read.series.push(...groups.map(summarizeSeries))
     read.unread = read.unread.filter((name) => !taken.has(name))
   }
-  if (names !== undefined) take(groupBy(all, byExpression(names)))
-  for (const guess of [byRange, byCounter('hexadecimal', HEX), byCounter('decimal', DECIMAL)])
-    take(groupBy(read.unread, guess).filter(isCounting))
+  if (names !== undefined) take(groupByForm(all, createPatternParser(names)))
+  for (const guess of [parseRangeName, createCounterParser('hexadecimal', HEX), createCounterParser('decimal', DECIMAL)])
+    take(groupByForm(read.unread, guess).filter(isSequence))
   return read
 }
 
-type Told = Entries & {
-  counts: Series['counts']
+type ParsedName = EntryRange & {
+  counts: SegmentSeries['counts']
   /** `prefix` and `suffix` are the text around a counter's digits. */
   prefix: string
   digits: string
   suffix: string
   form: string
 }
-interface Group {
+interface NameGroup {
   form: string
-  members: (Told & { name: string })[]
+  members: (ParsedName & { name: string })[]
 }
 
-function groupBy(all: readonly string[], read: (name: string) => Told | undefined): Group[] {
-  const groups = new Map<string, Group>()
+function groupByForm(all: readonly string[], read: (name: string) => ParsedName | undefined): NameGroup[] {
+  const groups = new Map<string, NameGroup>()
   for (const name of all) {
-    const told = read(name)
-    if (!told || !Number.isSafeInteger(told.last) || told.first > told.last) continue
-    const group = groups.get(told.form) ?? { form: told.form, members: [] }
-    groups.set(told.form, group)
-    group.members.push({ name, ...told })
+    const parsed = read(name)
+    if (!parsed || !Number.isSafeInteger(parsed.last) || parsed.first > parsed.last) continue
+    const group = groups.get(parsed.form) ?? { form: parsed.form, members: [] }
+    groups.set(parsed.form, group)
+    group.members.push({ name, ...parsed })
   }
-  for (const { members } of groups.values()) members.sort(byEntries)
+  for (const { members } of groups.values()) members.sort(compareEntryRanges)
   return [...groups.values()]
 }
 
@@ -66,46 +66,46 @@ function groupBy(all: readonly string[], read: (name: string) => Told | undefine
  * Returns true if no names overlap and at least half directly follow their predecessor. Unrelated numbers, such as timestamps, fail this
  * test.
  */
-function isCounting({ members }: Group): boolean {
+function isSequence({ members }: NameGroup): boolean {
   const [one] = members
   if (one?.counts === 'hexadecimal') {
     if (!members.some(({ digits }) => /[a-f]/i.test(digits)) || members.some(({ digits }) => digits.length !== one.digits.length))
       return false
   }
   // Dates appear consecutive, but would show a false gap at the end of each month.
-  if (members.every(({ digits }) => isDay(digits))) return false
+  if (members.every(({ digits }) => isCalendarDate(digits))) return false
   const steps = members.slice(1).map(({ first }, index) => first - (members[index]?.last ?? 0))
   return steps.length > 0 && steps.every((step) => step > 0) && 2 * steps.filter((step) => step === 1).length >= steps.length
 }
 
-function isDay(digits: string): boolean {
+function isCalendarDate(digits: string): boolean {
   const [, year, month, day] = /^((?:19|20)\d\d)(\d\d)(\d\d)$/.exec(digits) ?? []
   return year !== undefined && !Number.isNaN(Date.parse(`${year}-${month}-${day}`))
 }
 
-function seriesOf({ form, members }: Group): Series {
+function summarizeSeries({ form, members }: NameGroup): SegmentSeries {
   const [one, last] = [members[0], members.at(-1)]
   const counts = one?.counts ?? 'entries'
-  const gaps = gapsIn(members).map(({ from, to }: Gap) => ({
-    from: nameOf(from, members),
-    to: nameOf(to, members),
+  const gaps = findEntryGaps(members).map(({ from, to }: EntryGap) => ({
+    from: formatMissingName(from, members),
+    to: formatMissingName(to, members),
     missing: to - from + 1,
   }))
   return { form, counts, files: members.length, first: one?.name ?? '', last: last?.name ?? '', gaps }
 }
 
 /** Formats a missing number in the style of the neighboring names. */
-function nameOf(number: number, members: Group['members']): string {
+function formatMissingName(number: number, members: NameGroup['members']): string {
   const before = members.findLast(({ last }) => last < number)
   if (!before || before.counts === 'entries') return String(number)
   const written = number.toString(before.counts === 'decimal' ? 10 : 16).padStart(before.digits.length, '0')
   return before.prefix + (members.some(({ digits }) => /[A-F]/.test(digits)) ? written.toUpperCase() : written) + before.suffix
 }
 
-function byExpression(names: string): (name: string) => Told | undefined {
+function createPatternParser(names: string): (name: string) => ParsedName | undefined {
   const expression = new RegExp(names)
   return (name) => {
-    const entries = entriesOf(expression, name)
+    const entries = parseEntryRange(expression, name)
     return entries && { ...entries, counts: 'entries', form: names, prefix: '', digits: '', suffix: '' }
   }
 }
@@ -116,23 +116,23 @@ const RANGE = /^(\D*|.*\D)(\d+)([-_])(\d+)$/
 const DECIMAL = /^(|.*\D)(\d+)$/
 const HEX = /^(|.*[^0-9a-fA-F])([0-9a-f]{4,}|[0-9A-F]{4,})$/
 
-function split(name: string): [stem: string, suffix: string] {
+function splitExtensions(name: string): [stem: string, suffix: string] {
   const [suffix = ''] = EXTENSIONS.exec(name) ?? []
   return [name.slice(0, name.length - suffix.length), suffix]
 }
 
-function byRange(name: string): Told | undefined {
-  const [stem, suffix] = split(name)
+function parseRangeName(name: string): ParsedName | undefined {
+  const [stem, suffix] = splitExtensions(name)
   const [, prefix = '', first, between = '', last] = RANGE.exec(stem) ?? []
   if (first === undefined || last === undefined) return undefined
   const form = `${prefix}*${between}*${suffix}`
   return { first: Number(first), last: Number(last), counts: 'entries', form, prefix, digits: '', suffix }
 }
 
-const byCounter =
+const createCounterParser =
   (counts: 'decimal' | 'hexadecimal', expression: RegExp) =>
-  (name: string): Told | undefined => {
-    const [stem, suffix] = split(name)
+  (name: string): ParsedName | undefined => {
+    const [stem, suffix] = splitExtensions(name)
     const [, prefix = '', digits] = expression.exec(stem) ?? []
     if (digits === undefined) return undefined
     const value = Number.parseInt(digits, counts === 'decimal' ? 10 : 16)

@@ -1,11 +1,11 @@
 /** Files that stand in an archive by name and that no fetch gives: of an unknown signing key, altered, damaged. */
 import { mapConcurrently } from '../catalog/concurrent.ts'
-import { type ErrorCode, isUnsound } from '../core/errors.ts'
-import { parseWalName, recordKeyOf } from './names.ts'
-import { findRecord, type ReadingArchive } from './record.ts'
+import { type ErrorCode, isIntegrityError } from '../core/errors.ts'
+import { parseWalName, walRecordKey } from './names.ts'
+import { findWalRecord, type ReadableWalArchive } from './record.ts'
 
 /** An archived file that cannot be fetched, because its record is damaged or signed with an unknown key. */
-export interface Unreadable {
+export interface DamagedWalRecord {
   name: string
   /** The key of the record. */
   key: string
@@ -14,20 +14,24 @@ export interface Unreadable {
 }
 
 /** Reads the record of each file and returns the invalid ones. Skips files that were deleted in the meantime, and rethrows store errors. */
-export async function unreadableOf(archive: ReadingArchive, names: readonly string[], signal?: AbortSignal): Promise<Unreadable[]> {
+export async function findDamagedRecords(
+  archive: ReadableWalArchive,
+  names: readonly string[],
+  signal?: AbortSignal,
+): Promise<DamagedWalRecord[]> {
   const found = await mapConcurrently(names, async (name) => {
     signal?.throwIfAborted()
-    return unreadable(archive, name)
+    return checkWalRecord(archive, name)
   })
   return found.filter((one) => one !== undefined)
 }
 
-async function unreadable(archive: ReadingArchive, name: string): Promise<Unreadable | undefined> {
+async function checkWalRecord(archive: ReadableWalArchive, name: string): Promise<DamagedWalRecord | undefined> {
   try {
-    await findRecord(archive, parseWalName(name))
+    await findWalRecord(archive, parseWalName(name))
     return undefined
   } catch (error) {
-    if (!isUnsound(error)) throw error
-    return { name, key: recordKeyOf(archive.archive, parseWalName(name)), code: error.code, message: error.message }
+    if (!isIntegrityError(error)) throw error
+    return { name, key: walRecordKey(archive.archive, parseWalName(name)), code: error.code, message: error.message }
   }
 }

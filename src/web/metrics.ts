@@ -1,11 +1,11 @@
 /** Exports the overview as Prometheus metrics. Users' alert rules depend on the metric names. */
 import { Gauge, Registry } from 'prom-client'
-import { isReady } from '../state/groups.ts'
+import { isGroupReady } from '../state/groups.ts'
 import type { Health } from '../state/health.ts'
 import type { Overview } from '../state/overview.ts'
 
 /** Pairs of a label value and a sample. Undefined samples are omitted. */
-type Values = readonly (readonly [name: string, value: number | undefined])[]
+type LabeledValues = readonly (readonly [name: string, value: number | undefined])[]
 
 /** The values of `holdfast_health` and `holdfast_source_health`. Only 5 is healthy. */
 export const HEALTH_VALUES: Record<Health, number> = {
@@ -21,9 +21,9 @@ export const HEALTH_VALUES: Record<Health, number> = {
 const HEALTH_HELP = '5 recoverable, 4 at risk or not within the objectives, 3 stale, 2 unverified, 1 never backed up, 0 failing, -1 unknown'
 
 /** Renders the overview in the Prometheus text format. */
-export async function metricsOf(overview: Overview): Promise<{ contentType: string; text: string }> {
+export async function renderMetrics(overview: Overview): Promise<{ contentType: string; text: string }> {
   const registry = new Registry()
-  const gauge = (label: string) => (name: string, help: string, values: Values) => {
+  const gauge = (label: string) => (name: string, help: string, values: LabeledValues) => {
     const one = new Gauge({ name, help, labelNames: [label], registers: [registry] })
     for (const [labelled, value] of values) if (value !== undefined) one.set({ [label]: labelled }, value)
   }
@@ -31,7 +31,7 @@ export async function metricsOf(overview: Overview): Promise<{ contentType: stri
   addRepositories(gauge('repository'), overview)
   addGroups(gauge('group'), overview)
   addSchedules(gauge('schedule'), overview)
-  const ends: Values = overview.certificates.map(({ file, endsAt }) => [file, at(endsAt)])
+  const ends: LabeledValues = overview.certificates.map(({ file, endsAt }) => [file, toEpochSeconds(endsAt)])
   gauge('file')('holdfast_certificate_end_timestamp_seconds', 'When a certificate ends that the configuration names', ends)
   const single = (name: string, help: string, value: number) => new Gauge({ name, help, registers: [registry] }).set(value)
   single('holdfast_health', `Health of the installation: ${HEALTH_HELP}`, HEALTH_VALUES[overview.health])
@@ -45,13 +45,13 @@ export async function metricsOf(overview: Overview): Promise<{ contentType: stri
   return { contentType: registry.contentType, text: await registry.metrics() }
 }
 
-type Add = (name: string, help: string, values: Values) => void
+type AddGauge = (name: string, help: string, values: LabeledValues) => void
 
-function addSources(add: Add, { sources }: Overview): void {
-  const of = (value: (source: Overview['sources'][number]) => number | undefined): Values =>
+function addSources(add: AddGauge, { sources }: Overview): void {
+  const of = (value: (source: Overview['sources'][number]) => number | undefined): LabeledValues =>
     sources.filter(({ isUnknown }) => !isUnknown).map((source) => [source.source, value(source)])
-  const newest = of(({ newestAt }) => at(newestAt))
-  const verified = of((source) => at(source.verified?.at))
+  const newest = of(({ newestAt }) => toEpochSeconds(newestAt))
+  const verified = of((source) => toEpochSeconds(source.verified?.at))
   add('backup_last_success_timestamp_seconds', 'When the newest recovery point was taken', newest)
   add(
     'backup_size_bytes',
@@ -94,26 +94,26 @@ function addSources(add: Add, { sources }: Overview): void {
     'Holes in the archived log: moments in them cannot be recovered',
     of(({ logGaps }) => logGaps),
   )
-  const health: Values = sources.map((source) => [source.source, HEALTH_VALUES[source.health]])
+  const health: LabeledValues = sources.map((source) => [source.source, HEALTH_VALUES[source.health]])
   add('holdfast_source_health', HEALTH_HELP, health)
 }
 
-function addRepositories(add: Add, { repositories }: Overview): void {
-  const used: Values = repositories.map(({ repository, usedBytes }) => [repository, usedBytes])
-  const limits: Values = repositories.map(({ repository, warnBytes, capBytes }) => [repository, warnBytes ?? capBytes])
+function addRepositories(add: AddGauge, { repositories }: Overview): void {
+  const used: LabeledValues = repositories.map(({ repository, usedBytes }) => [repository, usedBytes])
+  const limits: LabeledValues = repositories.map(({ repository, warnBytes, capBytes }) => [repository, warnBytes ?? capBytes])
   add('holdfast_repository_bytes', 'Bytes of the recovery points in a repository', used)
   add('holdfast_repository_limit_bytes', 'What the configuration allows it before it warns', limits)
 }
 
 const readyValue = (ready: boolean | undefined): number | undefined => (ready === undefined ? undefined : ready ? 1 : 0)
 
-function addGroups(add: Add, { groups }: Overview): void {
-  const of = (value: (checked: NonNullable<Overview['groups'][number]['checked']>) => number | undefined): Values =>
+function addGroups(add: AddGauge, { groups }: Overview): void {
+  const of = (value: (checked: NonNullable<Overview['groups'][number]['checked']>) => number | undefined): LabeledValues =>
     groups.map(({ group, checked }) => [group, checked && value(checked)])
   add(
     'holdfast_group_ready',
     '1 if the last checks of the failover group passed, else 0',
-    groups.map((group) => [group.group, readyValue(isReady(group))]),
+    groups.map((group) => [group.group, readyValue(isGroupReady(group))]),
   )
   add(
     'holdfast_replication_lag_seconds',
@@ -137,9 +137,9 @@ function addGroups(add: Add, { groups }: Overview): void {
   )
 }
 
-function addSchedules(add: Add, { schedules }: Overview): void {
-  const missed: Values = schedules.map(({ schedule, missedAt }) => [schedule, missedAt === undefined ? 0 : 1])
+function addSchedules(add: AddGauge, { schedules }: Overview): void {
+  const missed: LabeledValues = schedules.map(({ schedule, missedAt }) => [schedule, missedAt === undefined ? 0 : 1])
   add('holdfast_schedule_missed', '1 if a schedule was due more than an hour ago and has not run since, else 0', missed)
 }
 
-const at = (when: string | undefined): number | undefined => (when === undefined ? undefined : Date.parse(when) / 1000)
+const toEpochSeconds = (when: string | undefined): number | undefined => (when === undefined ? undefined : Date.parse(when) / 1000)

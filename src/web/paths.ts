@@ -3,10 +3,10 @@
  */
 
 /** Converts camel case to kebab case, such as `verifyRestore` to `verify-restore`. */
-export const kebab = (name: string): string => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
+export const toKebabCase = (name: string): string => name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
 
 /** Returns the path of a run's page in the web UI. */
 export const runPagePath = (run: string): string => `/runs/${encodeURIComponent(run)}`
 
 /** Returns the path of a run in the API. */
-export const runPath = (run: string): string => `/api/v1${runPagePath(run)}`
+export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`

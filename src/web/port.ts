@@ -1,2 +1,2 @@
 /** The default port of the web server. */
-export const PAGE_PORT = 8600
+export const DEFAULT_WEB_PORT = 8600

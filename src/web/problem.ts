@@ -5,7 +5,7 @@ import { EXIT, HoldfastError } from '../core/errors.ts'
 import { type Failure, failureOf } from '../runs/failure.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
-export interface Problem extends Omit<Failure, 'exitCode'> {
+export interface HttpProblem extends Omit<Failure, 'exitCode'> {
   type: string
   title: string
   status: number
@@ -14,19 +14,19 @@ export interface Problem extends Omit<Failure, 'exitCode'> {
 }
 
 /** Converts any error to a problem document with a suitable HTTP status. */
-export function problemOf(error: unknown): Problem {
-  const { exitCode, ...failure } = failureOf(asOurs(error))
-  const status = statusOf(failure.code, exitCode, error)
+export function toHttpProblem(error: unknown): HttpProblem {
+  const { exitCode, ...failure } = failureOf(convertFastifyError(error))
+  const status = selectHttpStatus(failure.code, exitCode, error)
   return { type: `urn:holdfast:error:${failure.code}`, title: TITLES[status] ?? 'Failed', status, detail: failure.message, ...failure }
 }
 
 /** Converts Fastify's client errors, such as an oversized, malformed or invalid body, to INPUT_INVALID. */
-function asOurs(error: unknown): unknown {
+function convertFastifyError(error: unknown): unknown {
   if (hasZodFastifySchemaValidationErrors(error)) {
-    const said = error.validation.map(({ instancePath, message }) =>
+    const messages = error.validation.map(({ instancePath, message }) =>
       [instancePath.slice(1).replaceAll('/', '.'), message].filter(Boolean).join(': '),
     )
-    return new HoldfastError('INPUT_INVALID', said.join('; '), {
+    return new HoldfastError('INPUT_INVALID', messages.join('; '), {
       next: 'correct what the message names; /api/docs shows what each route takes',
     })
   }
@@ -34,8 +34,8 @@ function asOurs(error: unknown): unknown {
   return statusCode !== undefined && statusCode < 500 ? new HoldfastError('INPUT_INVALID', message) : error
 }
 
-const BY_CODE: Record<string, number> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }
-const BY_EXIT: Record<number, number> = {
+const STATUS_BY_ERROR_CODE: Record<string, number> = { UNAUTHENTICATED: 401, PERMISSION_DENIED: 403 }
+const STATUS_BY_EXIT_CODE: Record<number, number> = {
   [EXIT.usage]: 400,
   [EXIT.notFound]: 404,
   [EXIT.refused]: 409,
@@ -43,12 +43,12 @@ const BY_EXIT: Record<number, number> = {
   [EXIT.unreachable]: 503,
 }
 
-function statusOf(code: string, exitCode: number, error: unknown): number {
+function selectHttpStatus(code: string, exitCode: number, error: unknown): number {
   const { statusCode } = error as FastifyError
   if (statusCode !== undefined && statusCode >= 400 && statusCode < 500) return statusCode
   // A configuration error is a server error, because the client cannot fix it by changing the request.
   if (code === 'CONFIG_INVALID' || code === 'SECRET_MISSING') return 500
-  return BY_CODE[code] ?? BY_EXIT[exitCode] ?? 500
+  return STATUS_BY_ERROR_CODE[code] ?? STATUS_BY_EXIT_CODE[exitCode] ?? 500
 }
 
 const TITLES: Record<number, string> = {

@@ -6,62 +6,62 @@ import rateLimit from '@fastify/rate-limit'
 import type { Client } from '@temporalio/client'
 import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
 import type { Config } from '../config/schema.ts'
-import type { Collector } from '../state/collect.ts'
+import type { CollectorOptions } from '../state/collect.ts'
 import type { Overview } from '../state/overview.ts'
-import type { Watched } from '../state/watch.ts'
-import { addActions } from './actions.ts'
+import type { RefreshingCache } from '../state/watch.ts'
+import { addFormRoutes } from './actions.ts'
 import { addApi } from './api/main.ts'
-import { addMcp } from './mcp.ts'
-import { metricsOf } from './metrics.ts'
-import { addPages } from './pages.ts'
+import { addMcpRoute } from './mcp.ts'
+import { renderMetrics } from './metrics.ts'
+import { addPageRoutes } from './pages.ts'
 import { problemPage } from './pages/problem.ts'
-import { problemOf } from './problem.ts'
-import { addSignIn } from './sign-in.ts'
+import { toHttpProblem } from './problem.ts'
+import { addAuthentication } from './sign-in.ts'
 
 /** The dependencies of the route handlers. */
-export interface WebParts {
-  state: Watched<Overview>
+export interface WebContext {
+  state: RefreshingCache<Overview>
   config: Config
-  services: Collector['services']
+  services: CollectorOptions['services']
   /** Returns the shared Temporal client. Throws TEMPORAL_UNREACHABLE if the connection fails. */
   client(): Promise<Client>
 }
 
-export interface Tls {
+export interface TlsCredentials {
   cert: Buffer
   key: Buffer
 }
 
-const HEADERS = {
+const SECURITY_HEADERS = {
   'content-security-policy':
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
   'x-content-type-options': 'nosniff',
   'referrer-policy': 'same-origin',
   'cache-control': 'no-store',
 }
-const BODY_BYTES = 64 * 1024
-const LIMIT = { max: 600, timeWindow: '1 minute' }
+const MAX_BODY_BYTES = 64 * 1024
+const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
-export async function createWebServer(parts: WebParts, tls?: Tls): Promise<FastifyInstance> {
+export async function createWebServer(parts: WebContext, tls?: TlsCredentials): Promise<FastifyInstance> {
   const server = fastify({
     forceCloseConnections: true,
-    bodyLimit: BODY_BYTES,
+    bodyLimit: MAX_BODY_BYTES,
     routerOptions: { maxParamLength: 500 },
     ...(tls && { https: tls }),
   })
-  server.addHook('onRequest', async (_, reply) => void reply.headers(HEADERS))
-  server.setErrorHandler((error, request, reply) => answerProblem(error, request, reply))
+  server.addHook('onRequest', async (_, reply) => void reply.headers(SECURITY_HEADERS))
+  server.setErrorHandler((error, request, reply) => sendError(error, request, reply))
   await server.register(cookie)
   await server.register(formbody)
-  await server.register(rateLimit, LIMIT)
-  addSignIn(server, parts.config)
+  await server.register(rateLimit, RATE_LIMIT)
+  addAuthentication(server, parts.config)
   await addAssets(server)
   await server.register(async (scope) => addApi(scope, parts))
-  addPages(server, parts)
-  addActions(server, parts)
-  addMcp(server, parts)
+  addPageRoutes(server, parts)
+  addFormRoutes(server, parts)
+  addMcpRoute(server, parts)
   server.get('/metrics', async (_, reply) => {
-    const { contentType, text } = await metricsOf(await parts.state.read())
+    const { contentType, text } = await renderMetrics(await parts.state.read())
     return reply.type(contentType).send(text)
   })
   server.get('/healthz', { config: { open: true } }, async () => ({ ok: true }))
@@ -77,8 +77,8 @@ async function addAssets(server: FastifyInstance): Promise<void> {
 }
 
 /** Responds with an HTML page to browsers, and with a problem document to API clients. */
-function answerProblem(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
-  const problem = problemOf(error)
+function sendError(error: unknown, { headers, url, person }: FastifyRequest, reply: FastifyReply) {
+  const problem = toHttpProblem(error)
   reply.code(problem.status)
   if (!url.startsWith('/api/') && headers.accept?.includes('text/html'))
     return reply.type('text/html; charset=utf-8').send(problemPage(problem, person))

@@ -3,7 +3,7 @@ import { timingSafeEqual } from 'node:crypto'
 import '@fastify/cookie'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
 import { requireRole } from '../access/roles.ts'
-import { holderOf, type Person, readTokens, TOKEN } from '../access/tokens.ts'
+import { authenticateToken, type Principal, readTokens, TOKEN_PATTERN } from '../access/tokens.ts'
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/vocabulary.ts'
@@ -18,25 +18,25 @@ declare module 'fastify' {
     open?: true
   }
   interface FastifyRequest {
-    person: Person
+    person: Principal
   }
 }
 
 const COOKIE = 'holdfast'
 const MONTH_SECONDS = 30 * 86_400
 /** While no token or proxy is configured, local requests get read-only access as this user. */
-const LOOKER: Person = { name: 'somebody on this machine', role: 'viewer', by: 'place' }
+const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'place' }
 const SIGN_IN_LIMIT = { max: 10, timeWindow: '1 minute' }
 
 /** Registers the hook that authenticates and authorizes every request, and the routes for signing in and out. */
-export function addSignIn(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
+export function addAuthentication(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
   server.decorateRequest('person')
   server.addHook('onRequest', async (request, reply) => {
     refuseTokenInUrl(request)
-    refuseForeignSite(request)
+    refuseCrossSiteRequest(request)
     const { config } = request.routeOptions
     if (config.open) return
-    const person = await personOf(request, access)
+    const person = await authenticateRequest(request, access)
     if (person) {
       request.person = person
       if (person.agent && request.routeOptions.url !== '/mcp')
@@ -52,12 +52,12 @@ export function addSignIn(server: FastifyInstance, { access }: Pick<Config, 'acc
 
   const open = { config: { open: true, rateLimit: SIGN_IN_LIMIT } } as const
   server.get<{ Querystring: { next?: string } }>('/sign-in', { config: { open: true } }, async ({ query }, reply) =>
-    reply.type('text/html; charset=utf-8').send(signInPage({ next: ownPath(query.next) })),
+    reply.type('text/html; charset=utf-8').send(signInPage({ next: toLocalPath(query.next) })),
   )
   server.post<{ Body: { token?: string; next?: string } }>('/sign-in', open, async ({ body, protocol }, reply) => {
     const token = String(body?.token ?? '').trim()
-    const next = ownPath(body?.next)
-    if (!holderOf(await readTokens(access.tokensFile), token))
+    const next = toLocalPath(body?.next)
+    if (!authenticateToken(await readTokens(access.tokensFile), token))
       return reply
         .code(401)
         .type('text/html; charset=utf-8')
@@ -69,23 +69,28 @@ export function addSignIn(server: FastifyInstance, { access }: Pick<Config, 'acc
 }
 
 /** Accepts only paths on this server, to prevent open redirects. */
-const ownPath = (path: string | undefined): string => (path && /^\/(?![/\\])/.test(path) ? path : '/')
+const toLocalPath = (path: string | undefined): string => (path && /^\/(?![/\\])/.test(path) ? path : '/')
 
-async function personOf(request: FastifyRequest, { tokensFile, proxy }: Config['access']): Promise<Person | undefined> {
+async function authenticateRequest(request: FastifyRequest, { tokensFile, proxy }: Config['access']): Promise<Principal | undefined> {
   const { headers, cookies } = request
   const tokens = await readTokens(tokensFile)
-  if (tokens.length === 0 && !proxy) return fromThisMachine(request) ? LOOKER : undefined
+  if (tokens.length === 0 && !proxy) return isLocalRequest(request) ? LOCAL_VIEWER : undefined
   const token = /^Bearer (.+)$/i.exec(headers.authorization ?? '')?.[1] ?? cookies[COOKIE]
-  const holder = token === undefined ? undefined : holderOf(tokens, token)
+  const holder = token === undefined ? undefined : authenticateToken(tokens, token)
   if (holder || !proxy) return holder
-  const said = headers['x-holdfast-proxy']
+  const proxySecret = headers['x-holdfast-proxy']
   const name = headers[proxy.userHeader.toLowerCase()]
-  if (typeof said !== 'string' || typeof name !== 'string' || name === '' || !isSame(said, await resolveSecret(proxy.secret)))
+  if (
+    typeof proxySecret !== 'string' ||
+    typeof name !== 'string' ||
+    name === '' ||
+    !isEqualInConstantTime(proxySecret, await resolveSecret(proxy.secret))
+  )
     return undefined
   return { name, role: proxy.roles[name] ?? proxy.otherwise, by: 'proxy' }
 }
 
-function isSame(a: string, b: string): boolean {
+function isEqualInConstantTime(a: string, b: string): boolean {
   const [one, other] = [Buffer.from(a), Buffer.from(b)]
   return one.length === other.length && timingSafeEqual(one, other)
 }
@@ -97,27 +102,27 @@ const LOCAL_ADDRESS = /^(::ffff:)?127\.|^::1$/
  * Returns true for a direct local request. Checks the Host header to prevent DNS rebinding, and rejects proxied requests, which could come
  * from anywhere.
  */
-function fromThisMachine({ headers, socket }: FastifyRequest): boolean {
+function isLocalRequest({ headers, socket }: FastifyRequest): boolean {
   const proxied = headers.forwarded ?? headers['x-forwarded-for'] ?? headers.via
   return proxied === undefined && LOCAL_NAME.test(headers.host ?? '') && LOCAL_ADDRESS.test(socket.remoteAddress ?? '')
 }
 
 /** Rejects tokens in URLs, because URLs end up in logs, browser histories and messages. */
 function refuseTokenInUrl({ url }: FastifyRequest): void {
-  if (!TOKEN.test(url)) return
+  if (!TOKEN_PATTERN.test(url)) return
   throw new HoldfastError('INPUT_INVALID', 'There is a token in the URL, where others can read it', {
     next: 'revoke it (holdfast token revoke <name>), and send the new one as "Authorization: Bearer <token>"',
   })
 }
 
 /** Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser client. */
-function refuseForeignSite({ method, headers }: FastifyRequest): void {
+function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
   if (method === 'GET' || method === 'HEAD') return
   const site = headers['sec-fetch-site']
-  const foreign =
+  const isCrossSite =
     site === undefined
       ? headers.origin !== undefined && URL.parse(headers.origin)?.host !== headers.host
       : site !== 'same-origin' && site !== 'none'
-  if (foreign)
+  if (isCrossSite)
     throw new HoldfastError('PERMISSION_DENIED', 'Another site sent this request', { next: 'open the page of Holdfast and act there' })
 }

@@ -3,10 +3,18 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { Assertion, Manifest } from '../../src/core/records.ts'
-import type { Captured, CaptureRequest, DriverContext, Progress, SourceDriver, Target, UserAssertion } from '../../src/drivers/driver.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
+import type {
+  BackupOutput,
+  BackupRequest,
+  DriverContext,
+  Progress,
+  SourceDriver,
+  RestoredInstance,
+  UserDefinedCheck,
+} from '../../src/drivers/driver.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/storage/memory.ts'
 import { type Identity, makeIdentity } from '../support/age.ts'
 import { manifestOf } from '../support/manifest.ts'
@@ -14,8 +22,8 @@ import { manifestOf } from '../support/manifest.ts'
 /** A change to what was restored that a proof must see, and its undoing. */
 export interface Tampering {
   name: string
-  change(target: Target): Promise<void>
-  undo(target: Target): Promise<void>
+  change(target: RestoredInstance): Promise<void>
+  undo(target: RestoredInstance): Promise<void>
   red: RegExp
 }
 
@@ -31,9 +39,9 @@ export interface DriverHarness {
   alive(dir: string): Promise<boolean>
   tamperings: Tampering[]
   /** What a restored instance says of its quarantine; empty when it is sealed. */
-  leaks(target: Target): Promise<string[]>
+  leaks(target: RestoredInstance): Promise<string[]>
   /** Questions of a user: one that holds of the source's contents, and some that do not, or cannot be asked. */
-  assertions: { holds: UserAssertion; red: UserAssertion[] }
+  assertions: { holds: UserDefinedCheck; red: UserDefinedCheck[] }
   close(): Promise<void>
 }
 
@@ -66,11 +74,11 @@ export function contextFor(abortAt?: (progress: Progress, count: number) => bool
 export async function takePoint(
   driver: SourceDriver,
   { store, identity }: Repository,
-  request: CaptureRequest,
+  request: BackupRequest,
   context: DriverContext = contextFor(),
 ): Promise<Manifest> {
   const { versions } = await driver.preflight(context)
-  const sink = createSink({
+  const sink = createArtifactSink({
     store,
     prefix: `holdfast/v1/orders/${request.id}/data/`,
     attempt: request.attempt,
@@ -79,7 +87,7 @@ export async function takePoint(
     onProgress: (progress) => context.onProgress(progress),
     firstPartBytes: 256 * 1024,
   })
-  const capture = async (): Promise<Captured> => {
+  const capture = async (): Promise<BackupOutput> => {
     const snapshot = await driver.snapshot?.(context, request)
     return driver.capture(context, { ...request, ...(snapshot && { snapshot }) }, sink)
   }
@@ -88,10 +96,10 @@ export async function takePoint(
   return manifestOf(driver.kind, request, captured, versions)
 }
 
-export const failures = (assertions: Assertion[]): Assertion[] => assertions.filter(({ ok }) => !ok)
+export const failures = (assertions: VerificationCheck[]): VerificationCheck[] => assertions.filter(({ ok }) => !ok)
 
 let serial = 0
-export const nextRequest = (attempt = 1): CaptureRequest => ({
+export const nextRequest = (attempt = 1): BackupRequest => ({
   id: `20251018_2145${String(30 + serial++).padStart(2, '0')}_manual`,
   kind: 'manual',
   attempt,
@@ -111,9 +119,9 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
       if (repository) await rm(repository.dir, { recursive: true, force: true })
     })
     const source = (signal?: AbortSignal) =>
-      createSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
+      createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
     const restore = (dir: string, context = contextFor()) => harness.driver.restore(context, manifest, source(context.signal), { dir })
-    const prove = (target: Target, assertions: UserAssertion[] = []) =>
+    const prove = (target: RestoredInstance, assertions: UserDefinedCheck[] = []) =>
       harness.driver.verify(contextFor(), manifest, target, { depth: 'full', assertions })
 
     it('preflight finds nothing against it and changes nothing', async () => {
@@ -148,7 +156,7 @@ export function describeDriver(name: string, open: () => Promise<DriverHarness>)
     })
 
     describe('restored', () => {
-      let target: Target
+      let target: RestoredInstance
       const dir = () => join(harness.scratchRoot, 'restored')
       beforeAll(async () => {
         target = (await restore(dir())).target

@@ -1,8 +1,8 @@
 /** What src/storage/store.ts promises, as tests: every store passes all of them. */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { crc32Of, measure } from '../../src/storage/crc.ts'
-import { type ObjectInfo, readAll, type Store, type Upload } from '../../src/storage/store.ts'
+import { computeCrc32, measureStream } from '../../src/storage/crc.ts'
+import { type ObjectInfo, readObject, type Store, type MultipartUpload } from '../../src/storage/store.ts'
 import { probeStore } from '../../src/storage/probe.ts'
 
 export interface StoreUnderTest {
@@ -10,7 +10,7 @@ export interface StoreUnderTest {
   stop(): Promise<void>
 }
 
-const whole = (body: Buffer) => ({ size: body.length, crc32: crc32Of(body) })
+const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
 
 async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
   const all: T[] = []
@@ -36,7 +36,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     const pendingBelow = (prefix: string) => collect(store.pendingUploads(prefix))
     const put = (key: string, text: string) => store.put(key, Buffer.from(text), { ifAbsent: true })
     const part = (size: number) => randomBytes(store.minPartBytes === 1 ? size : Math.max(size, store.minPartBytes))
-    const send = async (upload: Upload, parts: Buffer[]) => {
+    const send = async (upload: MultipartUpload, parts: Buffer[]) => {
       for (const [index, body] of parts.entries()) await upload.part(index + 1, body)
     }
 
@@ -55,7 +55,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const body = randomBytes(100_000)
         const before = Date.now() - 5_000
         expect(await store.put(key, body, { ifAbsent: true })).toBe('created')
-        expect((await readAll(store, key)).equals(body)).toBe(true)
+        expect((await readObject(store, key)).equals(body)).toBe(true)
         const found = (await store.head(key)) as ObjectInfo
         expect(found).toMatchObject({ key, size: body.length })
         expect(found.modified.getTime()).toBeGreaterThan(before)
@@ -65,7 +65,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const key = fresh()
         expect(await put(key, 'first')).toBe('created')
         expect(await put(key, 'second')).toBe('exists')
-        expect(String(await readAll(store, key))).toBe('first')
+        expect(String(await readObject(store, key))).toBe('first')
       })
 
       it('lets one of many conditional puts at once win', async () => {
@@ -74,21 +74,21 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const outcomes = await Promise.all(bodies.map((body) => put(key, body).catch(() => 'failed' as const)))
         const winners = bodies.filter((_, index) => outcomes[index] === 'created')
         expect(winners).toHaveLength(1)
-        expect(String(await readAll(store, key))).toBe(winners[0])
+        expect(String(await readObject(store, key))).toBe(winners[0])
       })
 
       it('replaces the object where that was asked for', async () => {
         const key = fresh()
         await store.put(key, Buffer.from('first'), { ifAbsent: false })
         expect(await store.put(key, Buffer.from('second'), { ifAbsent: false })).toBe('created')
-        expect(String(await readAll(store, key))).toBe('second')
+        expect(String(await readObject(store, key))).toBe('second')
       })
 
       it('keeps an empty object', async () => {
         const key = fresh()
         await put(key, '')
         expect((await store.head(key))?.size).toBe(0)
-        expect(await readAll(store, key)).toHaveLength(0)
+        expect(await readObject(store, key)).toHaveLength(0)
       })
 
       it('knows nothing of what is not there', async () => {
@@ -173,7 +173,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(await keysBelow(key)).toEqual([])
         const info = await upload.complete(whole(body))
         expect(info).toMatchObject({ key, size: body.length })
-        expect(await measure(await store.get(key))).toEqual(whole(body))
+        expect(await measureStream(await store.get(key))).toEqual(whole(body))
         expect(await pendingBelow(key)).toEqual([])
       })
 
@@ -185,7 +185,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await Promise.all([upload.part(3, parts[2]), upload.part(1, parts[0]), upload.part(2, parts[1])])
         await upload.part(1, parts[0])
         await upload.complete(whole(Buffer.concat(parts)))
-        expect((await readAll(store, key)).equals(Buffer.concat(parts))).toBe(true)
+        expect((await readObject(store, key)).equals(Buffer.concat(parts))).toBe(true)
       })
 
       it('is done with a buffer once its part resolves', async () => {
@@ -196,7 +196,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await upload.part(1, buffer)
         buffer.fill(0)
         await upload.complete(whole(sent))
-        expect((await readAll(store, key)).equals(sent)).toBe(true)
+        expect((await readObject(store, key)).equals(sent)).toBe(true)
       })
 
       it.skipIf(expectations.strict === false)('keeps the checksum of the whole, where it keeps one', async () => {
@@ -211,7 +211,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
       })
 
       it.skipIf(expectations.strict === false)('refuses a whole with another checksum or size and shows nothing', async () => {
-        for (const lie of [{ crc32: crc32Of(Buffer.from('other')) }, { size: 17 }]) {
+        for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
           const key = fresh()
           const body = part(1000)
           const upload = await store.startUpload(key)
@@ -229,7 +229,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         await upload.part(1, body)
         await put(key, 'first')
         await expect(upload.complete(whole(body))).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
-        expect(String(await readAll(store, key))).toBe('first')
+        expect(String(await readObject(store, key))).toBe('first')
         await upload.abort()
         expect(await pendingBelow(key)).toEqual([])
       })
@@ -247,7 +247,7 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         const outcomes = await Promise.allSettled(uploads.map((upload, index) => upload.complete(whole(bodies[index] as Buffer))))
         expect(outcomes.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected'])
         const winner = outcomes.findIndex(({ status }) => status === 'fulfilled')
-        expect((await readAll(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
+        expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
         for (const upload of uploads) await upload.abort()
       })
 

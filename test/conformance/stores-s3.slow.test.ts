@@ -1,5 +1,5 @@
 /** The store conformance suite on each S3 server that is installed. */
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { createS3Store } from '../../src/storage/s3.ts'
 import { storeConformance, type StoreUnderTest } from './store.ts'
@@ -19,5 +19,5 @@ async function s3(program: 'versitygw' | 'weed'): Promise<StoreUnderTest> {
   return { store, stop: server.stop }
 }
 
-for (const program of (['versitygw', 'weed'] as const).filter(lookUp))
+for (const program of (['versitygw', 'weed'] as const).filter(lookUpProgram))
   storeConformance(`s3 over TLS (${program})`, () => s3(program), { keepsChecksum: true, strict: program === 'versitygw' })

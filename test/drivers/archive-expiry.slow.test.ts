@@ -6,11 +6,11 @@ import { readdir } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { ArchiveKeeping } from '../../src/drivers/driver.ts'
+import type { WalRetentionRequest } from '../../src/drivers/driver.ts'
 import { expireArchive } from '../../src/drivers/postgres-physical/archive-expiry.ts'
-import { hasOwnWal } from '../../src/drivers/postgres-physical/own-wal.ts'
+import { hasBundledWal } from '../../src/drivers/postgres-physical/own-wal.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
-import { segmentBefore, parseLsn, segmentName } from '../../src/core/wal.ts'
+import { segmentNumberBefore, parseLsn, segmentName } from '../../src/core/wal.ts'
 import { until } from '../../src/process/wait.ts'
 import { createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
@@ -32,7 +32,7 @@ let begins: number
 const engine = () => createPgbackrest({ configFile: source.configFile, stanza: STANZA })
 const archived = async () => (await engine().archive()).segments.map(({ wal }) => wal).sort()
 const all = () => Object.values(points)
-const expire = (options: Partial<ArchiveKeeping> = {}) =>
+const expire = (options: Partial<WalRetentionRequest> = {}) =>
   expireArchive(
     engine(),
     { window: WINDOW, points: all().map((manifest) => ({ manifest, sound: true })), dryRun: false, ...options },
@@ -88,7 +88,7 @@ test('segments of another size than the usual are counted as what they are', asy
 
 test('a point has the WAL to its mark, and nothing of its making is left on the host', async () => {
   for (const { artifacts } of all()) expect(artifacts.filter(({ role }) => role === 'wal').length).toBeGreaterThan(0)
-  expect(all().every(hasOwnWal)).toBe(true)
+  expect(all().every(hasBundledWal)).toBe(true)
   expect((await readdir(tmpdir())).filter((name) => name.startsWith(`holdfast-wal-${STANZA}-2025`))).toEqual([])
 })
 
@@ -135,7 +135,7 @@ test('what a dry run lists goes, and nothing else; what makes each kept backup c
 test.each(['old', 'oldIncremental'] as const)('the kept point "%s" is restored to its mark, and holds what it held', async (name) => {
   const point = points[name]
   const { lsn, timeline = 1 } = point.consistency
-  const marked = segmentName({ timeline, number: segmentBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
+  const marked = segmentName({ timeline, number: segmentNumberBefore(parseLsn(String(lsn)), SEGMENT_BYTES) }, SEGMENT_BYTES)
   expect(await archived()).not.toContain(marked)
   await inCopy(source, point, {}, async ({ target }) => {
     const assertions = await source.driver.verify(quiet(), point, target, { depth: 'full', assertions: [] })

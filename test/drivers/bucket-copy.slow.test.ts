@@ -8,10 +8,10 @@ import {
   PutObjectTaggingCommand,
 } from '@aws-sdk/client-s3'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { keysOf, put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { listKeys, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { SourceDriver, UserAssertion } from '../../src/drivers/driver.ts'
-import { pathOf } from '../../src/drivers/bucket/places.ts'
+import type { SourceDriver, UserDefinedCheck } from '../../src/drivers/driver.ts'
+import { keyToPath } from '../../src/drivers/bucket/places.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type Bench, openBench } from '../support/bucket.ts'
 
@@ -30,7 +30,7 @@ const versionsOf = async (prefix: string) => {
 const incremental = (driver: SourceDriver, base: Manifest) =>
   takePoint(driver, bench.repository, { ...nextRequest(), kind: 'incremental', base, baseSource: bench.source() })
 
-async function prove(driver: SourceDriver, manifest: Manifest, depth: 'restore' | 'full' = 'full', assertions: UserAssertion[] = []) {
+async function prove(driver: SourceDriver, manifest: Manifest, depth: 'restore' | 'full' = 'full', assertions: UserDefinedCheck[] = []) {
   const dir = join(shop.scratchRoot, 'proof')
   const { target } = await driver.restore(contextFor(), manifest, bench.source(), { dir })
   const found = await driver.verify(contextFor(), manifest, target, { depth, assertions })
@@ -56,7 +56,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
   afterEach(() => bench?.close())
 
   it('is there with metadata and tags, and comes back from there', async () => {
-    await put(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
+    await putObject(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), metadata: { a: 'b' }, tags: 'c=d' })
     const before = await shop.contents()
     const manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.artifacts.map(({ part }) => part)).toEqual(['index'])
@@ -69,12 +69,12 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     expect((await versionsOf('copies/big.bin')).versions).toBe(1)
     const options = { dir: join(shop.scratchRoot, 'beside'), promote: true, choice: { parts: ['readme.txt', 'photos/3/'] } }
     const { target } = await driver.restore(contextFor(), manifest, bench.source(), options)
-    expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('a shop')
+    expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
     // Only what passed through Holdfast has its digest.
     expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('"blake3"')).toHaveLength(digested ? 5 : 1)
 
-    await put(shop.client, 'readme.txt', { body: 'a ship' })
-    await put(shop.client, 'too-many.txt', { body: 'x' })
+    await putObject(shop.client, 'readme.txt', { body: 'a ship' })
+    await putObject(shop.client, 'too-many.txt', { body: 'x' })
     await remove('big.bin')
     await bench.restoreLive(driver, manifest)
     expect(await shop.contents()).toBe(before)
@@ -89,16 +89,16 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     const before = await shop.contents()
     const first = await takePoint(driver, bench.repository, nextRequest())
     const all = (await versionsOf('copies/')).versions
-    await put(shop.client, 'readme.txt', { body: 'another shop' })
+    await putObject(shop.client, 'readme.txt', { body: 'another shop' })
     await remove('photos/large.bin')
     const tagging = { TagSet: [{ Key: 'album', Value: 'best' }] }
     await shop.client.send(new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key: 'photos/1/0001.jpg', Tagging: tagging }))
-    await put(shop.client, 'of-somebody-else', { body: 'x' }, DR)
-    await put(shop.client, 'copies/of-somebody-else', { body: 'x' }, DR)
+    await putObject(shop.client, 'of-somebody-else', { body: 'x' }, DR)
+    await putObject(shop.client, 'copies/of-somebody-else', { body: 'x' }, DR)
     const second = await incremental(driver, first)
     expect(second.warnings).toEqual([expect.stringContaining('1 objects that do not come from this source')])
     expect(await versionsOf('copies/')).toMatchObject({ versions: all + 3, markers: 1 })
-    expect(await keysOf(shop.client, DR)).toEqual(expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']))
+    expect(await listKeys(shop.client, DR)).toEqual(expect.arrayContaining(['copies/of-somebody-else', 'of-somebody-else']))
     await remove('copies/of-somebody-else', undefined, DR)
     expect(await shop.contents(DR, 'copies/')).toBe(await shop.contents())
     expect([await prove(driver, first), await prove(driver, second)]).toEqual([[], []])
@@ -117,7 +117,7 @@ describe.each(WAYS)('a bucket %s', (_, keys, digested) => {
     expect(await prove(driver, manifest)).toEqual([])
     const all = await versionsOf('copies/photos/')
     expect(all.ids).toEqual(expect.arrayContaining(half.ids))
-    expect(new Set(await keysOf(shop.client, DR)).size).toBe(14)
+    expect(new Set(await listKeys(shop.client, DR)).size).toBe(14)
     expect(all.versions).toBe(13)
     await takePoint(driver, bench.repository, nextRequest())
     expect((await versionsOf('copies/photos/')).versions).toBe(13)
@@ -142,27 +142,27 @@ describe('copies', () => {
       { name: 'readme', key: 'readme.txt', text: 'a shop' },
       { name: 'many', prefix: 'photos/', atLeast: 41 },
     ]
-    await put(shop.client, 'readme.txt', { body: 'a ship' }, DR)
+    await putObject(shop.client, 'readme.txt', { body: 'a ship' }, DR)
     expect(await prove(driver, manifest, 'restore', holds)).toEqual([])
     expect(await prove(driver, manifest, 'full', [{ name: 'other', key: 'readme.txt', text: 'a ship' }])).toEqual(['other'])
     const { ids } = await versionsOf('photos/large.bin')
     await remove('photos/large.bin', ids[0], DR)
     expect(await prove(driver, manifest, 'restore')).toEqual(['objects', 'bytes', 'contents'])
     const before = await shop.contents()
-    await put(shop.client, 'readme.txt', { body: 'changed' })
+    await putObject(shop.client, 'readme.txt', { body: 'changed' })
     await expect(bench.restoreLive(driver, manifest)).rejects.toMatchObject({ code: 'INTEGRITY', object: 'photos/large.bin' })
-    await put(shop.client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
+    await putObject(shop.client, 'readme.txt', { body: 'a shop', type: 'text/plain' })
     expect(await shop.contents()).toBe(before)
   })
 
   it('a source without versions is copied as well, and comes back as it was', async () => {
     await shop.createBucket('plain')
-    await put(shop.client, 'one', { body: 'first', metadata: { a: 'b' } }, 'plain')
-    await put(shop.client, 'two', { body: 'second' }, 'plain')
+    await putObject(shop.client, 'one', { body: 'first', metadata: { a: 'b' } }, 'plain')
+    await putObject(shop.client, 'two', { body: 'second' }, 'plain')
     const plain = shop.driver({ bucket: 'plain', copyTo: { bucket: DR, prefix: 'plain/' } })
     const before = await shop.contents('plain')
     const first = await takePoint(plain, bench.repository, nextRequest())
-    await put(shop.client, 'one', { body: 'first, changed' }, 'plain')
+    await putObject(shop.client, 'one', { body: 'first, changed' }, 'plain')
     await remove('two', undefined, 'plain')
     const second = await incremental(plain, first)
     expect([await prove(plain, first), await prove(plain, second)]).toEqual([[], []])

@@ -10,10 +10,10 @@ import {
   type S3Client,
 } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type Access, bucketContents, clientOf, put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { type BucketAccess, bucketContents, createShopClient, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
-import { pathOf } from '../../src/drivers/bucket/places.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { keyToPath } from '../../src/drivers/bucket/places.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { driverOn } from '../support/bucket.ts'
 
@@ -37,18 +37,18 @@ const KEYS = [
 
 let moto: MotoServer
 let client: S3Client
-let access: Access
+let access: BucketAccess
 let scratch: string
 let repository: Repository
 beforeAll(async () => {
   moto = await startMoto()
   access = { endpoint: moto.endpoint, caFile: undefined, accessKeyId: 'test', secretAccessKey: 'test' }
-  client = clientOf(access)
+  client = createShopClient(access)
   await client.send(new CreateBucketCommand({ Bucket: SHOP_BUCKET }))
   scratch = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   repository = await openRepository()
   for (const [number, key] of KEYS.entries())
-    await put(client, key, { body: number % 3 === 0 ? '' : `body of ${key}`, metadata: { number: String(number) } })
+    await putObject(client, key, { body: number % 3 === 0 ? '' : `body of ${key}`, metadata: { number: String(number) } })
 })
 afterAll(async () => {
   client?.destroy()
@@ -61,13 +61,13 @@ it('keys of any shape, and empty objects, are captured, each restored to a file 
   const before = await bucketContents(client)
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.fileCount).toBe(KEYS.length)
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(scratch, 'keys') })
   expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
-  expect(await readFile(join(target.connection, pathOf('a/b')), 'utf8')).toBe('body of a/b')
+  expect(await readFile(join(target.connection, keyToPath('a/b')), 'utf8')).toBe('body of a/b')
 
   for (const Key of KEYS.slice(0, 12)) await client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key }))
-  await put(client, 'too many', { body: 'x' })
+  await putObject(client, 'too many', { body: 'x' })
   const choice = {}
   const live = driver.live
   const confirm = (await live?.fingerprint()) ?? ''
@@ -91,7 +91,7 @@ it('no key leaves the folder, and no two have the same file', () => {
     `${'k'.repeat(200)}/k`,
     'k'.repeat(201),
   ]
-  const paths = keys.map(pathOf)
+  const paths = keys.map(keyToPath)
   expect(new Set(paths).size).toBe(keys.length)
   for (const path of paths) {
     expect(path.split('/')).not.toContain('..')
@@ -110,7 +110,7 @@ describe('replication', () => {
       await client.send(new CreateBucketCommand({ Bucket }))
       await client.send(new PutBucketVersioningCommand({ Bucket, VersioningConfiguration: { Status: 'Enabled' } }))
     }
-    for (const key of ['one', 'two']) await put(client, key, { body: key }, REPLICATED)
+    for (const key of ['one', 'two']) await putObject(client, key, { body: key }, REPLICATED)
   })
 
   async function replication(): Promise<Record<string, boolean>> {

@@ -3,16 +3,16 @@ import { basename, join } from 'node:path'
 import { DeleteObjectCommand, PutObjectTaggingCommand } from '@aws-sdk/client-s3'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
-import { keysOf, put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { listKeys, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { pathOf } from '../../src/drivers/bucket/places.ts'
-import { changeLines } from '../../src/drivers/difference.ts'
-import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { keyToPath } from '../../src/drivers/bucket/places.ts'
+import { formatChangeLines } from '../../src/drivers/difference.ts'
+import type { DriverRestoreOptions, SourceDriver } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
-import { readAll } from '../../src/storage/store.ts'
+import { readObject } from '../../src/storage/store.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type Bench, openBench } from '../support/bucket.ts'
 
@@ -30,12 +30,12 @@ afterEach(() => bench?.close())
 const source = () => bench.source()
 const incremental = (base: Manifest, baseSource = source()) =>
   takePoint(driver, repository, { ...nextRequest(), kind: 'incremental', base, baseSource })
-const restoreLive = (manifest: Manifest, choice?: RestoreChoice) => bench.restoreLive(driver, manifest, choice)
+const restoreLive = (manifest: Manifest, choice?: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
 
 it('an incremental stores only what is new, takes over the packs that it still needs, and restores by itself', async () => {
   const full = await takePoint(driver, repository, nextRequest())
-  await put(shop.client, 'photos/new.jpg', { body: 'new' })
-  await put(shop.client, 'readme.txt', { body: 'another shop' })
+  await putObject(shop.client, 'photos/new.jpg', { body: 'new' })
+  await putObject(shop.client, 'readme.txt', { body: 'another shop' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
   const tagging = { TagSet: [{ Key: 'album', Value: 'best' }] }
   await shop.client.send(new PutObjectTaggingCommand({ Bucket: SHOP_BUCKET, Key: 'photos/1/0001.jpg', Tagging: tagging }))
@@ -59,7 +59,7 @@ it('an incremental stores only what is new, takes over the packs that it still n
 
 it('a worker without an identity stores everything anew, and says so', async () => {
   const full = await takePoint(driver, repository, nextRequest())
-  const second = await incremental(full, createSource({ store: repository.store }))
+  const second = await incremental(full, createArtifactSource({ store: repository.store }))
   expect(second.warnings).toEqual([expect.stringContaining('no age identity')])
   expect(second.artifacts.filter(({ key }) => key.includes(full.id))).toEqual([])
   expect(second.sizeBytes).toBe(full.sizeBytes)
@@ -68,10 +68,10 @@ it('a worker without an identity stores everything anew, and says so', async () 
 it('a restore over the bucket brings back bytes, metadata and tags, deletes what is too many, and leaves the rest as it is', async () => {
   const before = await shop.contents()
   const manifest = await takePoint(driver, repository, nextRequest())
-  await put(shop.client, 'readme.txt', { body: 'a ship' })
+  await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   // The same bytes: only what is beside them differs.
-  await put(shop.client, 'photos/1/0001.jpg', { body: 'photo 1 '.repeat(50), type: 'image/png' })
-  await put(shop.client, 'photos/added.jpg', { body: 'added' })
+  await putObject(shop.client, 'photos/1/0001.jpg', { body: 'photo 1 '.repeat(50), type: 'image/png' })
+  await putObject(shop.client, 'photos/added.jpg', { body: 'added' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
   const { notes } = await restoreLive(manifest)
   expect(await shop.contents()).toBe(before)
@@ -81,7 +81,12 @@ it('a restore over the bucket brings back bytes, metadata and tags, deletes what
 
 it('large objects are written in parts, and no upload is left open', async () => {
   driver = shop.driver({ partSize: '5MB' })
-  await put(shop.client, 'big.bin', { body: Buffer.alloc(12_000_000, 'abcdefg'), type: 'text/x-big', metadata: { a: 'b' }, tags: 'c=d' })
+  await putObject(shop.client, 'big.bin', {
+    body: Buffer.alloc(12_000_000, 'abcdefg'),
+    type: 'text/x-big',
+    metadata: { a: 'b' },
+    tags: 'c=d',
+  })
   const before = await shop.contents()
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.artifacts.find(({ plainBytes }) => plainBytes === 12_000_000)).toBeDefined()
@@ -95,15 +100,15 @@ it('single keys and prefixes are restored beside, and into the bucket without to
   const manifest = await takePoint(driver, repository, nextRequest())
   const parts = ['readme.txt', 'photos/3/']
   const { target } = await driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'some'), choice: { parts } })
-  expect(await readFile(join(target.connection, pathOf('readme.txt')), 'utf8')).toBe('a shop')
+  expect(await readFile(join(target.connection, keyToPath('readme.txt')), 'utf8')).toBe('a shop')
   expect((await readFile(join(target.dir, 'index.ndjson'), 'utf8')).split('\n').filter(Boolean)).toHaveLength(4)
 
   const missing = driver.restore(contextFor(), manifest, source(), { dir: join(shop.scratchRoot, 'none'), choice: { parts: ['nope/'] } })
   await expect(missing).rejects.toMatchObject({ code: 'NOT_FOUND' })
 
-  await put(shop.client, 'readme.txt', { body: 'a ship' })
-  await put(shop.client, 'photos/3/added.jpg', { body: 'added' })
-  await put(shop.client, 'photos/1/added.jpg', { body: 'added' })
+  await putObject(shop.client, 'readme.txt', { body: 'a ship' })
+  await putObject(shop.client, 'photos/3/added.jpg', { body: 'added' })
+  await putObject(shop.client, 'photos/1/added.jpg', { body: 'added' })
   await restoreLive(manifest, { parts })
   const keys = (await shop.contents()).split('\n').map((line) => (JSON.parse(line) as [string])[0])
   expect(keys).toEqual(expect.arrayContaining(['photos/3/added.jpg', 'photos/1/added.jpg', 'readme.txt']))
@@ -115,7 +120,7 @@ it('single keys and prefixes are restored beside, and into the bucket without to
 
 it('a restore that nobody confirmed, a bucket that is not empty and a damaged pack change nothing', async () => {
   const manifest = await takePoint(driver, repository, nextRequest())
-  await put(shop.client, 'readme.txt', { body: 'a ship' })
+  await putObject(shop.client, 'readme.txt', { body: 'a ship' })
   const before = await shop.contents()
   await expect(driver.live?.check(manifest, 'another')).rejects.toMatchObject({ code: 'CONFIRM_MISMATCH' })
   await expect(restoreLive(manifest, { mode: 'empty' })).rejects.toMatchObject({ code: 'SOURCE_UNFIT' })
@@ -141,11 +146,11 @@ describe('a restore to another place', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  const restoreLive = (choice: RestoreChoice) => bench.restoreLive(driver, manifest, choice)
+  const restoreLive = (choice: DriverRestoreOptions) => bench.restoreLive(driver, manifest, choice)
 
   it('a point goes below a prefix of the bucket, and touches nothing else', async () => {
     const before = await shop.contents()
-    await put(shop.client, 'zz', { body: 'after the point' })
+    await putObject(shop.client, 'zz', { body: 'after the point' })
     await restoreLive({ into: `${SHOP_BUCKET}/restored/` })
     expect(await shop.contents(SHOP_BUCKET, 'restored/')).toBe(before)
     const rest = (await shop.contents()).split('\n').filter((line) => !line.startsWith('["restored/'))
@@ -155,24 +160,24 @@ describe('a restore to another place', () => {
 
   it('elsewhere, what is there already is refused, written over or deleted as asked', async () => {
     await shop.createBucket('other')
-    await put(shop.client, 'photos/3/mine.jpg', { body: 'mine' }, 'other')
-    await put(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
+    await putObject(shop.client, 'photos/3/mine.jpg', { body: 'mine' }, 'other')
+    await putObject(shop.client, 'photos/1/mine.jpg', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
     const choice = { into: 'other', parts: ['photos/3/'] }
     await expect(restoreLive(choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('mine.jpg') })
     expect(await shop.contents('other')).toBe(before)
 
     await restoreLive({ ...choice, mode: 'upsert' })
-    expect(await keysOf(shop.client, 'other')).toHaveLength(5)
+    expect(await listKeys(shop.client, 'other')).toHaveLength(5)
     await restoreLive({ ...choice, mode: 'replace' })
-    expect(await keysOf(shop.client, 'other')).toHaveLength(4)
-    expect(await keysOf(shop.client, 'other')).toContain('photos/1/mine.jpg')
+    expect(await listKeys(shop.client, 'other')).toHaveLength(4)
+    expect(await listKeys(shop.client, 'other')).toContain('photos/1/mine.jpg')
     expect(await shop.contents('other', 'photos/3/')).toBe(await shop.contents(SHOP_BUCKET, 'photos/3/'))
   })
 
   it('what would be replaced elsewhere is confirmed as what it is: the source has another fingerprint', async () => {
     await shop.createBucket('other')
-    await put(shop.client, 'mine.txt', { body: 'mine' }, 'other')
+    await putObject(shop.client, 'mine.txt', { body: 'mine' }, 'other')
     const before = await shop.contents('other')
     const ofSource = (await driver.live?.fingerprint()) ?? ''
     const context = contextFor()
@@ -190,7 +195,7 @@ describe('a restore to another place', () => {
 
   it('no restore goes over a repository, or over the copies that points name, whoever confirms it', async () => {
     await shop.createBucket('other')
-    await put(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
+    await putObject(shop.client, 'backups/holdfast/v1/orders/20260101_000000_full/manifest.json', { body: '{}' }, 'other')
     const before = await shop.contents('other')
     for (const into of ['other', 'other/backups/', 'other/backups/holdfast/v1/'])
       await expect(restoreLive({ into, mode: 'replace' })).rejects.toMatchObject({
@@ -214,7 +219,7 @@ describe('a restore to another place', () => {
     await expect(swap(contextFor(({ phase, parts = 0 }) => phase.startsWith('pack-') && parts > 8))).rejects.toMatchObject({
       code: 'CANCELLED',
     })
-    expect((await keysOf(shop.client, 'other')).length).toBeGreaterThan(0)
+    expect((await listKeys(shop.client, 'other')).length).toBeGreaterThan(0)
     await swap()
     expect(await shop.contents('other')).toBe(await shop.contents())
   })
@@ -247,18 +252,18 @@ describe('a diff', () => {
     manifest = await takePoint(driver, repository, nextRequest())
   })
 
-  async function look(choice: RestoreChoice = {}) {
+  async function look(choice: DriverRestoreOptions = {}) {
     const found = await driver.diff?.(manifest, choice, { context: contextFor(), source: bench.source() })
     if (!found) throw new Error('the driver compares nothing')
-    return { found, lines: changeLines(found) }
+    return { found, lines: formatChangeLines(found) }
   }
 
   /** As somebody might leave it: less, more, and other bytes. */
   async function harm(): Promise<void> {
-    await put(shop.client, 'readme.txt', { body: 'an entirely other text' })
-    await put(shop.client, 'photos/1/0001.jpg', { body: 'PHOTO 1 '.repeat(50) })
-    await put(shop.client, 'photos/added.jpg', { body: 'added' })
-    await put(shop.client, 'cache/added.jpg', { body: 'none of ours' })
+    await putObject(shop.client, 'readme.txt', { body: 'an entirely other text' })
+    await putObject(shop.client, 'photos/1/0001.jpg', { body: 'PHOTO 1 '.repeat(50) })
+    await putObject(shop.client, 'photos/added.jpg', { body: 'added' })
+    await putObject(shop.client, 'cache/added.jpg', { body: 'none of ours' })
     await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/large.bin' }))
   }
 
@@ -280,7 +285,7 @@ describe('a diff', () => {
   })
 
   it('keys that the backup excluded are listed, and are not removed even if the source selects them now', async () => {
-    await put(shop.client, 'cache/added.jpg', { body: 'excluded' })
+    await putObject(shop.client, 'cache/added.jpg', { body: 'excluded' })
     manifest = await takePoint(driver, bench.repository, nextRequest())
     expect(manifest.omissions).toMatchObject([{ cause: 'configured', names: expect.arrayContaining(['cache/added.jpg']) }])
     driver = shop.driver({})
@@ -337,7 +342,7 @@ describe('a diff', () => {
     }
     const { store } = bench.repository
     const key = manifest.artifacts.find(({ part }) => part === 'index')?.key ?? ''
-    store.overwrite(key, (await readAll(store, key)).subarray(0, -1))
+    store.overwrite(key, (await readObject(store, key)).subarray(0, -1))
     await expect(look()).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 })
@@ -353,7 +358,7 @@ describe('the README of bucket', () => {
 
   it('takes one object out of a point by hand', async () => {
     const dir = shop.scratchRoot
-    await put(shop.client, 'photos/logo.png', { body: 'the logo' })
+    await putObject(shop.client, 'photos/logo.png', { body: 'the logo' })
     const manifest = await takePoint(shop.driver(), repository, nextRequest())
     for (const { key } of manifest.artifacts) {
       const chunks: Buffer[] = []

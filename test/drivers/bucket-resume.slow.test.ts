@@ -3,11 +3,11 @@ import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createBackupActivities } from '../../activities/backup.ts'
 import type { Services } from '../../activities/services.ts'
-import { put, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
-import { readStaged } from '../../src/catalog/staged.ts'
+import { putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import { readStagedBackup } from '../../src/catalog/staged.ts'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
-import type { ArtifactSource, CaptureRequest, SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { ArtifactSource, BackupRequest, SourceDriver } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { inActivity } from '../support/activity.ts'
 import { type Bench, openBench } from '../support/bucket.ts'
@@ -16,7 +16,7 @@ import { catalogOn } from '../support/catalog.ts'
 let bench: Bench
 let shop: Bench['shop']
 let driver: SourceDriver
-let request: CaptureRequest
+let request: BackupRequest
 let kept: Artifact | undefined
 beforeAll(async () => {
   bench = await openBench(40)
@@ -98,13 +98,13 @@ it('the steps of a backup hand on what was kept, by their heartbeats', async () 
   }
   await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({ code: 'CANCELLED' })
   const { attempt, digest } = await inActivity(() => dump(input), 2, { heartbeatDetails: last })
-  const { artifacts } = await readStaged(store, { source: 'orders', id, attempt, digest })
+  const { artifacts } = await readStagedBackup(store, { source: 'orders', id, attempt, digest })
   expect(new Set(artifacts.map(({ key }) => tryOf(key)))).toEqual(new Set([1, 2]))
 })
 
 it('a worker that cannot read what was kept packs all of it anew', async () => {
   await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
-  const manifest = await tryOnce(2, undefined, createSource({ store: bench.repository.store }))
+  const manifest = await tryOnce(2, undefined, createArtifactSource({ store: bench.repository.store }))
   expect(packsOf(manifest, 1)).toEqual([])
   await prove(manifest)
 })
@@ -112,14 +112,14 @@ it('a worker that cannot read what was kept packs all of it anew', async () => {
 // Last, because it changes the bucket.
 it('what changed between the tries is packed anew, what was deleted is not in the point', async () => {
   await expect(tryOnce(1, 25)).rejects.toMatchObject({ code: 'CANCELLED' })
-  await put(shop.client, 'photos/0/0004.jpg', { body: 'changed' })
+  await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed' })
   await shop.client.send(new DeleteObjectCommand({ Bucket: SHOP_BUCKET, Key: 'photos/0/0008.jpg' }))
   const manifest = await tryOnce(2)
   expect(packsOf(manifest, 1).length).toBeGreaterThan(0)
   expect(manifest.fileCount).toBe(41)
   await prove(manifest)
   const now = await shop.contents()
-  await put(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
+  await putObject(shop.client, 'photos/0/0004.jpg', { body: 'changed once more' })
   await bench.restoreLive(driver, manifest)
   expect(await shop.contents()).toBe(now)
 })

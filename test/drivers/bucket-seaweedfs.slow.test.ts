@@ -4,15 +4,15 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { PutBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { clientOf, put } from '../../scripts/sources/bucket.ts'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { createShopClient, putObject } from '../../scripts/sources/bucket.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { driverOn } from '../support/bucket.ts'
 
-describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
+describe.skipIf(!lookUpProgram('weed'))('a bucket of SeaweedFS', () => {
   let server: S3Server
   let client: S3Client
   let repository: Repository
@@ -23,7 +23,7 @@ describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
       openRepository(),
       mkdtemp(join(tmpdir(), 'holdfast-seaweed-')),
     ])
-    client = clientOf(server)
+    client = createShopClient(server)
   })
   afterAll(async () => {
     client?.destroy()
@@ -38,7 +38,7 @@ describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
     const write = (key: string) =>
       until(
         () =>
-          put(client, key, { body: `body of ${key}` }, Bucket).then(
+          putObject(client, key, { body: `body of ${key}` }, Bucket).then(
             () => true,
             () => false,
           ),
@@ -60,7 +60,7 @@ describe.skipIf(!lookUp('weed'))('a bucket of SeaweedFS', () => {
     const driver = driverOn(server, { bucket })
     const manifest = await takePoint(driver, repository, nextRequest())
     expect(manifest.fileCount).toBe(keys.length)
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, bucket) })
     expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
     const forgotten = expect.stringContaining('left 2 objects out of its listing, like "q"')

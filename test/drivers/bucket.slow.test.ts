@@ -1,12 +1,12 @@
 import { readFile, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Target } from '../../src/drivers/driver.ts'
-import { pathOf } from '../../src/drivers/bucket/places.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
+import { keyToPath } from '../../src/drivers/bucket/places.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { openShop } from '../support/bucket.ts'
 
 const LARGE = 'photos/large.bin'
-const fileOf = ({ connection }: Target, key = LARGE): string => join(connection, pathOf(key))
+const fileOf = ({ connection }: RestoredInstance, key = LARGE): string => join(connection, keyToPath(key))
 
 async function flip(path: string): Promise<void> {
   const bytes = await readFile(path)
@@ -16,7 +16,7 @@ async function flip(path: string): Promise<void> {
 
 async function openHarness(): Promise<DriverHarness> {
   const shop = await openShop()
-  const moved = ({ dir }: Target) => join(dir, 'moved')
+  const moved = ({ dir }: RestoredInstance) => join(dir, 'moved')
   return {
     driver: shop.driver(),
     scratchRoot: shop.scratchRoot,

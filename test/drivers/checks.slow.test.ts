@@ -5,15 +5,15 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { CheckConfig } from '../../src/config/schema.ts'
-import { type CheckOptions, runChecks } from '../../src/failover/checks/index.ts'
+import { type ServiceCheckOptions, runServiceChecks } from '../../src/failover/checks/index.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
 import { until } from '../../src/process/wait.ts'
 
 const { signal } = new AbortController()
 /** For checks that must get their answer. The default of 10 s is too short for a busy machine. */
 const PATIENT = { timeoutMs: 120_000 }
-const check = async (one: CheckConfig, options: CheckOptions = {}) => {
-  const [result] = await runChecks([one], { ...PATIENT, ...options }, signal)
+const check = async (one: CheckConfig, options: ServiceCheckOptions = {}) => {
+  const [result] = await runServiceChecks([one], { ...PATIENT, ...options }, signal)
   if (!result) throw new Error('no result')
   return result
 }
@@ -103,7 +103,7 @@ describe('by HTTP', () => {
 
   test('a cancelled run throws, also while a host says nothing', async () => {
     const cancelled = new AbortController()
-    const running = runChecks(
+    const running = runServiceChecks(
       [{ http: `http://127.0.0.1:${mutePort}/`, status: 200 }, { sql: 'select true' }],
       { connection: `host=127.0.0.1 port=${mutePort} user=x`, timeoutMs: 60_000 },
       cancelled.signal,
@@ -115,7 +115,7 @@ describe('by HTTP', () => {
 
 describe('by SQL', () => {
   let cluster: Cluster
-  let options: CheckOptions
+  let options: ServiceCheckOptions
 
   beforeAll(async () => {
     cluster = await createCluster()
@@ -177,7 +177,7 @@ describe('by SQL', () => {
   })
 
   test('all run at once, results in the order of the config', async () => {
-    const results = await runChecks(
+    const results = await runServiceChecks(
       [{ sql: 'select pg_sleep(0.5) is not null' }, { sql: 'select true' }, { sql: 'select false' }],
       options,
       signal,

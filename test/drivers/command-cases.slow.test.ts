@@ -4,13 +4,13 @@ import { chmod, mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'n
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { askLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
+import { runLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
-import { createCommand } from '../../src/drivers/command/index.ts'
-import { assertionsIn, countsIn } from '../../src/drivers/command/lines.ts'
-import type { LiveRestore, SourceDriver, Target } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createCommandDriver } from '../../src/drivers/command/index.ts'
+import { parseTapOutput, parseCounts } from '../../src/drivers/command/lines.ts'
+import type { InPlaceRestore, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import {
   contextFor,
@@ -34,7 +34,7 @@ beforeAll(async () => {
   repository = keys = await openRepository()
   root = join(keys.dir, 'ledger')
   await mkdir(root)
-  await askLedger('init', root)
+  await runLedger('init', root)
   point = await take()
 })
 afterAll(() => rm(keys.dir, { recursive: true, force: true }))
@@ -51,7 +51,7 @@ const SLEEP = `sleep 1000.${process.pid}1`
 const sleeping = async () => (await commandLines()).filter((line) => line.includes(SLEEP))
 const sh = (script: string): string[] => ['sh', '-c', script]
 const driverOf = (commands: Record<string, string[] | undefined> = {}, more: object = {}, token = TOKEN): SourceDriver =>
-  createCommand(
+  createCommandDriver(
     commandSource.parse({
       driver: 'command',
       repository: 'hot',
@@ -61,7 +61,7 @@ const driverOf = (commands: Record<string, string[] | undefined> = {}, more: obj
     }),
     { source: 'ledger', secret: async () => token },
   )
-const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const take = (driver = driverOf()) => takePoint(driver, repository, nextRequest())
 const scratch = () => join(dir, 'scratch')
 const restore = (driver: SourceDriver, manifest: Manifest) => driver.restore(contextFor(), manifest, source(), { dir: scratch() })
@@ -194,12 +194,12 @@ describe('counts', () => {
   })
 
   it('are lines of a name and a value', () => {
-    expect(countsIn('# head\nusers 12\n  open orders  3.5 \nalone\n\n')).toEqual({ users: '12', 'open orders': '3.5' })
+    expect(parseCounts('# head\nusers 12\n  open orders  3.5 \nalone\n\n')).toEqual({ users: '12', 'open orders': '3.5' })
   })
 })
 
 it('what verify prints becomes assertions, and a plan that is not kept is red', () => {
-  expect(assertionsIn('1..4\nok 1 - a b\nnot ok 2 - c: it is: gone\nok\n# note\nokay\n')).toEqual([
+  expect(parseTapOutput('1..4\nok 1 - a b\nnot ok 2 - c: it is: gone\nok\n# note\nokay\n')).toEqual([
     { name: 'a b', ok: true, expected: 'ok', actual: 'ok' },
     { name: 'c', ok: false, expected: 'ok', actual: 'not ok: it is: gone' },
     { name: 'assertion 3', ok: true, expected: 'ok', actual: 'ok' },
@@ -260,7 +260,7 @@ describe('a restore', () => {
 })
 
 describe('a restore over the store', () => {
-  const live = (driver = driverOf()) => driver.live as LiveRestore
+  const live = (driver = driverOf()) => driver.live as InPlaceRestore
   const filling = () => ({ context: contextFor(), source: source(), dir: scratch(), choice: {} })
   const place = () => ({ dir: scratch(), choice: {} })
 
@@ -276,7 +276,7 @@ describe('a restore over the store', () => {
 
   it('is tried beside it first, then brings back the moment of the capture, once and again', async () => {
     const before = await ledgerContents(root)
-    await askLedger('add', root)
+    await runLedger('add', root)
     const confirm = await live().fingerprint()
     await live().restoreAside(contextFor(), point, source(), place())
     expect(await exists(scratch())).toBe(false)
@@ -310,14 +310,14 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = join(dir, 'scratch')
   await mkdir(root)
   await mkdir(scratchRoot)
-  await askLedger('init', root)
+  await runLedger('init', root)
   const config = commandSource.parse({
     driver: 'command',
     repository: 'hot',
     commands: ledgerCommands(root),
     env: { LEDGER_WORD: 'token' },
   })
-  const entry = ({ dir: folder }: Target, number = 7) => join(folder, 'entries', String(number).padStart(8, '0'))
+  const entry = ({ dir: folder }: RestoredInstance, number = 7) => join(folder, 'entries', String(number).padStart(8, '0'))
   const kept = new Map<string, string>()
   const rewrite = async (file: string, text: (before: string) => string) => {
     const before = await readFile(file, 'utf8')
@@ -326,7 +326,7 @@ async function openHarness(): Promise<DriverHarness> {
   }
   const undo = async (file: string) => writeFile(file, kept.get(file) ?? '')
   return {
-    driver: createCommand(config, { source: 'ledger', secret: async () => TOKEN }),
+    driver: createCommandDriver(config, { source: 'ledger', secret: async () => TOKEN }),
     scratchRoot,
     state: () => ledgerContents(root),
     leftovers: async () => (await readdir(root)).filter((name) => !['entries', 'id', 'token'].includes(name)),

@@ -2,25 +2,25 @@
 import { copyFile, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createPair, type Pair, type PairOptions, type PairSite } from '../../scripts/toolbox/pair.ts'
-import { postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
-import { waitingIn } from '../../src/failover/database/archive-status.ts'
-import { archiverOf } from '../../src/failover/database/archiver.ts'
-import { drainArchive, type WalFile } from '../../src/failover/database/drain.ts'
+import { createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import { listUnarchivedWal } from '../../src/failover/database/archive-status.ts'
+import { checkSiteArchiver } from '../../src/failover/database/archiver.ts'
+import { drainArchive, type WalFileToArchive } from '../../src/failover/database/drain.ts'
 import { raiseEpoch } from '../../src/failover/database/epoch.ts'
-import { fence } from '../../src/failover/database/fence.ts'
-import { findFork } from '../../src/failover/database/fork.ts'
-import { archiveInherited } from '../../src/failover/database/inherited-wal.ts'
-import { removeKept } from '../../src/failover/database/kept-copy.ts'
-import { intentsOf, promote } from '../../src/failover/database/promote.ts'
-import { rejoin } from '../../src/failover/database/rejoin.ts'
-import { lagOf } from '../../src/failover/database/replication.ts'
+import { fenceSite } from '../../src/failover/database/fence.ts'
+import { findDivergence } from '../../src/failover/database/fork.ts'
+import { archiveInheritedWal } from '../../src/failover/database/inherited-wal.ts'
+import { removeOldDataCopy } from '../../src/failover/database/kept-copy.ts'
+import { listPromotionIntents, promoteStandby } from '../../src/failover/database/promote.ts'
+import { rejoinAsStandby } from '../../src/failover/database/rejoin.ts'
+import { measureLag } from '../../src/failover/database/replication.ts'
 import { rewind } from '../../src/failover/database/rewind.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
 import type { Site } from '../../src/failover/database/site.ts'
 import { readSlotFiles } from '../../src/failover/database/slot-files.ts'
-import { ensureSlot, idleSlots } from '../../src/failover/database/slots.ts'
+import { ensureSlot, checkIdleSlots } from '../../src/failover/database/slots.ts'
 import { awaitStreaming } from '../../src/failover/database/streaming.ts'
 import { until } from '../../src/process/wait.ts'
 import { catchUp, sideOf } from '../support/failback.ts'
@@ -33,8 +33,8 @@ let east: Site
 let west: Site
 
 async function openPair(options: PairOptions = {}): Promise<void> {
-  work = await reachableFolder('holdfast-again-')
-  archive = await postgresFolder(join(work, 'archive'))
+  work = await createAccessibleTempDir('holdfast-again-')
+  archive = await createPostgresDir(join(work, 'archive'))
   pair = await createPair({
     // No supervisor restarts a primary that a test has killed.
     restartSeconds: 3600,
@@ -64,15 +64,15 @@ async function closePair(): Promise<void> {
  */
 const keep = (path: string, name: string) =>
   `test ! -e ${work}/down || exit 1; test ! -e ${work}/slow || sleep 5; if test -e ${archive}/${name}; then cmp -s ${path} ${archive}/${name}; else cp ${path} ${archive}/${name}; fi`
-const push = ({ path, name }: WalFile) => ({ program: 'sh', args: ['-c', keep(path, name)] })
+const push = ({ path, name }: WalFileToArchive) => ({ program: 'sh', args: ['-c', keep(path, name)] })
 
 /** A planned switch: gives the promotion's report. */
 async function move(from: Site, to: Site, epoch: number) {
-  const mustReach = await fence(from, { epoch, mode: 'planned', timeoutMs: 60_000 })
-  const report = await promote(to, { epoch, recordNoReturn: async () => {}, mustReach })
+  const mustReach = await fenceSite(from, { epoch, mode: 'planned', timeoutMs: 60_000 })
+  const report = await promoteStandby(to, { epoch, recordNoReturn: async () => {}, mustReach })
   await drainArchive(from, push)
   await raiseEpoch(from, epoch)
-  await rejoin({ site: from, primary: to, epoch })
+  await rejoinAsStandby({ site: from, primary: to, epoch })
   await awaitStreaming(to, from, { timeoutMs: 60_000, epoch })
   return report
 }
@@ -113,8 +113,8 @@ describe('planned switches', () => {
   test('a pair that was switched is switched back at once, before the new standby has had a restart point', async () => {
     const there = await move(east, west, 1)
     expect(there).toMatchObject({ previousTimeline: 1, timeline: 2 })
-    expect(await lagOf(west, east)).toMatchObject({ known: true, timeline: 2 })
-    expect(await intentsOf(west)).toEqual(['promote-1.json'])
+    expect(await measureLag(west, east)).toMatchObject({ known: true, timeline: 2 })
+    expect(await listPromotionIntents(west)).toEqual(['promote-1.json'])
     await pair.standby.query(
       "select pg_create_logical_replication_slot('cdc', 'pgoutput'), pg_create_physical_replication_slot('third', true)",
     )
@@ -131,17 +131,17 @@ describe('planned switches', () => {
   })
 
   test('a side that becomes a standby keeps neither the note of its promotion nor WAL for consumers of changes', async () => {
-    expect(await intentsOf(west)).toEqual([])
-    expect(await intentsOf(east)).toEqual(['promote-2.json'])
+    expect(await listPromotionIntents(west)).toEqual([])
+    expect(await listPromotionIntents(east)).toEqual(['promote-2.json'])
     expect(await pair.standby.query('select slot_name as name from pg_replication_slots')).toEqual([{ name: 'third' }])
   })
 
   test('a planned switch waits for no archive that is behind, and the archive gets the rest afterwards', async () => {
     await writeFile(join(work, 'slow'), '')
     await live(pair.primary)
-    const mustReach = await fence(east, { epoch: 3, mode: 'planned', timeoutMs: 60_000 })
+    const mustReach = await fenceSite(east, { epoch: 3, mode: 'planned', timeoutMs: 60_000 })
     expect(mustReach).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
-    await promote(west, { epoch: 3, recordNoReturn: async () => {}, mustReach })
+    await promoteStandby(west, { epoch: 3, recordNoReturn: async () => {}, mustReach })
     await rm(join(work, 'slow'))
     const { segments } = await drainArchive(east, push)
     expect(segments.length, 'finished segments, besides the last one').toBeGreaterThan(1)
@@ -160,45 +160,45 @@ describe('crashes', () => {
   test('a side that crashed, was drained and rewound archives again once it is the primary', async () => {
     await pair.primary.query('create table t (id int)')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-    await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
+    await fenceSite(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
     await drainArchive(east, push)
-    await promote(west, { epoch: 1, recordNoReturn: async () => {} })
+    await promoteStandby(west, { epoch: 1, recordNoReturn: async () => {} })
     await live(pair.standby)
-    await rewind({ site: east, primary: west, fork: await findFork(east, west), epoch: 1 })
+    await rewind({ site: east, primary: west, fork: await findDivergence(east, west), epoch: 1 })
     await awaitStreaming(west, east, { timeoutMs: 60_000, epoch: 1 })
-    await removeKept(east)
+    await removeOldDataCopy(east)
     await move(west, east, 2)
     await live(pair.primary)
     await archives(pair.primary)
-    expect(await archiverOf(east)).toMatchObject({ ok: true })
+    expect(await checkSiteArchiver(east)).toMatchObject({ ok: true })
   })
 
   test('what a lost primary had sent to its standby only is archived by that', async () => {
     await archives(pair.primary)
     await writeFile(join(work, 'down'), '')
     await fillSegments(pair.primary, 3)
-    const refused = async () => (await archiverOf(east)).ok === false
+    const refused = async () => (await checkSiteArchiver(east)).ok === false
     await until(refused, { timeoutMs: 30_000, what: 'the archiver to fail' })
-    const unsent = (await waitingIn(join(east.dataDir, 'pg_wal'))).filter((name) => name.length === 24)
-    expect((await archiverOf(east)).detail).toContain(String(unsent[0]))
+    const unsent = (await listUnarchivedWal(join(east.dataDir, 'pg_wal'))).filter((name) => name.length === 24)
+    expect((await checkSiteArchiver(east)).detail).toContain(String(unsent[0]))
     await catchUp(sideOf(pair, pair.primary), sideOf(pair, pair.standby))
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-    await fence(east, { epoch: 3, mode: 'unplanned', timeoutMs: 5_000 })
+    await fenceSite(east, { epoch: 3, mode: 'unplanned', timeoutMs: 5_000 })
     await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
-    await promote(west, { epoch: 3, recordNoReturn: async () => {} })
+    await promoteStandby(west, { epoch: 3, recordNoReturn: async () => {} })
     await rm(join(work, 'down'))
     const get = async (name: string, into: string) =>
       copyFile(join(archive, name), into).then(
         () => true,
         () => false,
       )
-    expect(await archiveInherited(west, { push, get })).toEqual(unsent)
+    expect(await archiveInheritedWal(west, { push, get })).toEqual(unsent)
     expect(await archived(3)).toEqual(expect.arrayContaining(unsent))
-    expect(await archiveInherited(west, { push, get }), 'again').toEqual([])
+    expect(await archiveInheritedWal(west, { push, get }), 'again').toEqual([])
   })
 })
 
-describe.skipIf(!lookUp('postgres-17'))('with PostgreSQL 17', () => {
+describe.skipIf(!lookUpProgram('postgres-17'))('with PostgreSQL 17', () => {
   beforeAll(() => openPair({ version: 17, settings: { sync_replication_slots: 'on', hot_standby_feedback: 'on' } }))
   afterAll(closePair)
 
@@ -229,7 +229,7 @@ describe.skipIf(!lookUp('postgres-17'))('with PostgreSQL 17', () => {
   })
 })
 
-describe.skipIf(!lookUp('postgres-18'))('with PostgreSQL 18', () => {
+describe.skipIf(!lookUpProgram('postgres-18'))('with PostgreSQL 18', () => {
   beforeAll(() => openPair({ version: 18 }))
   afterAll(closePair)
 
@@ -239,7 +239,7 @@ describe.skipIf(!lookUp('postgres-18'))('with PostgreSQL 18', () => {
     await pair.primary.query('select pg_reload_conf()')
     const givenUp = async () => {
       await pair.primary.query('checkpoint')
-      return (await idleSlots(east)).detail.includes(`${pair.slot} is lost (idle_timeout)`)
+      return (await checkIdleSlots(east)).detail.includes(`${pair.slot} is lost (idle_timeout)`)
     }
     await until(givenUp, { timeoutMs: 60_000, everyMs: 500, what: 'the slot to be given up' })
     // Otherwise a checkpoint could invalidate the new slot before the standby has started.

@@ -4,25 +4,25 @@ import { dirname, join } from 'node:path'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createPair, type Pair } from '../../scripts/toolbox/pair.ts'
-import { OS_USER, POSTGRES_BIN, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { connect } from '../support/session.ts'
 import { readCanary, writeCanary } from '../../src/failover/database/canary.ts'
-import { readControlData } from '../../src/failover/database/control-data.ts'
-import { fence } from '../../src/failover/database/fence.ts'
+import { readSiteControlData } from '../../src/failover/database/control-data.ts'
+import { fenceSite } from '../../src/failover/database/fence.ts'
 import { folderSink } from '../../src/failover/database/folder-sink.ts'
-import { findFork } from '../../src/failover/database/fork.ts'
-import { rewindGrants } from '../../src/failover/database/grants.ts'
-import { removeKept } from '../../src/failover/database/kept-copy.ts'
+import { findDivergence } from '../../src/failover/database/fork.ts'
+import { listMissingRewindGrants } from '../../src/failover/database/grants.ts'
+import { removeOldDataCopy } from '../../src/failover/database/kept-copy.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/database/lost-writes.ts'
-import { promote } from '../../src/failover/database/promote.ts'
-import { foldersOf } from '../../src/failover/database/rebuild-folders.ts'
+import { promoteStandby } from '../../src/failover/database/promote.ts'
+import { getRebuildPaths } from '../../src/failover/database/rebuild-folders.ts'
 import { reclone } from '../../src/failover/database/reclone.ts'
-import { rejoin } from '../../src/failover/database/rejoin.ts'
-import { checkpointed, rewind } from '../../src/failover/database/rewind.ts'
+import { rejoinAsStandby } from '../../src/failover/database/rejoin.ts'
+import { checkpointPrimary, rewind } from '../../src/failover/database/rewind.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
-import { connectionOf, inspectSite } from '../../src/failover/database/site.ts'
-import { ensureSlot, slotBound } from '../../src/failover/database/slots.ts'
-import { slotsOf } from '../../src/failover/database/replication.ts'
+import { siteConnectionString, inspectSite } from '../../src/failover/database/site.ts'
+import { ensureSlot, checkSlotWalLimit } from '../../src/failover/database/slots.ts'
+import { listSlots } from '../../src/failover/database/replication.ts'
 import { awaitStreaming } from '../../src/failover/database/streaming.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -50,7 +50,7 @@ const stray: number[] = []
 const STREAM = { timeoutMs: 90_000 }
 
 beforeAll(async () => {
-  folder = await reachableFolder('holdfast-failback-')
+  folder = await createAccessibleTempDir('holdfast-failback-')
   // A crash that only the test ends: no supervisor starts anything in between.
   pair = await createPair({ dbname: 'shop', restartSeconds: 3600, settings: QUIET })
   await dropTemplate0(pair.primary)
@@ -97,7 +97,7 @@ test('what was acknowledged behind the fork is exported to the row, and the old 
   await failOver(east, west, 1)
   await early.end().catch(() => {})
 
-  const fork = await findFork(east.site, west.site)
+  const fork = await findDivergence(east.site, west.site)
   const request = { old: east.site, fork, sink: folderSink(join(folder, 'lost')) }
   const lost = (await exportLostWrites(request)) as LostWrites
   expect([...lost.tables].sort((a, b) => (a.name < b.name ? -1 : 1))).toEqual([
@@ -131,7 +131,7 @@ test('what was acknowledged behind the fork is exported to the row, and the old 
   await awaitStreaming(west.site, east.site, { ...STREAM, epoch: 1 })
   expect((await east.place.query('select count(*)::int as n from items where id >= 100 or id = 21'))[0]).toEqual({ n: 0 })
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
-  await removeKept(east.site)
+  await removeOldDataCopy(east.site)
   expect(await beside(east)).toEqual([])
 })
 
@@ -147,7 +147,7 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
   try {
     await failOver(west, east, 2)
     expect(await bareRewind()).toMatch(/no rewind required/)
-    timeline = checkpointed(east.site)
+    timeline = checkpointPrimary(east.site)
     timeline.catch(() => {})
     const asked = async () =>
       (await east.place.query("select from pg_stat_activity where query = 'checkpoint' and state = 'active'")).length > 0
@@ -156,7 +156,7 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
     process.kill(checkpointer, 'SIGCONT')
   }
   expect(await timeline).toBe(3)
-  const fork = await findFork(west.site, east.site)
+  const fork = await findDivergence(west.site, east.site)
   const request = { site: west.site, primary: east.site, fork, epoch: 2 }
   await expect(rewind({ ...request, epoch: 1 }), 'of a run that another has overtaken').rejects.toMatchObject({ code: 'EPOCH_STALE' })
 
@@ -188,7 +188,7 @@ test('right after a promotion bare pg_rewind does nothing and says success; a re
   expect(await rewind(request)).toMatchObject({ method: 'rewind', resumed: true })
   await awaitStreaming(east.site, west.site, { ...STREAM, epoch: 2 })
   expect(await rewind(request), 'repeated on a running standby').toMatchObject({ resumed: true })
-  await removeKept(west.site)
+  await removeOldDataCopy(west.site)
   expect(await beside(west)).toEqual([])
   expect((await west.place.query('select count(*)::int as n from items where id >= 1000'))[0]).toEqual({ n: 0 })
 })
@@ -225,7 +225,7 @@ test('where the old WAL is gone the loss is said to be unknown, the rewind fails
   await failOver(east, west, 3)
   const wal = join(east.site.dataDir, 'pg_wal')
   for (const name of (await readdir(wal)).filter((one) => /^[0-9A-F]{24}$/.test(one))) await rm(join(wal, name))
-  const fork = await findFork(east.site, west.site)
+  const fork = await findDivergence(east.site, west.site)
   const unreachable: string[] = []
   const asOther = async (_: string, into: string) => {
     if (OS_USER) await run({ program: 'chown', args: [OS_USER, dirname(into)] })
@@ -240,51 +240,51 @@ test('where the old WAL is gone the loss is said to be unknown, the rewind fails
   const request = { site: east.site, primary: west.site, fork, epoch: 3 }
   await expect(rewind({ ...request, fork: undefined })).rejects.toMatchObject({ code: 'REWIND_FAILED' })
   await expect(rewind(request)).rejects.toMatchObject({ code: 'REWIND_FAILED' })
-  expect(await readdir(foldersOf(east.site.dataDir).data), 'nothing that a supervisor could start').toEqual([])
-  const left = (await readPidFile({ dataDir: foldersOf(east.site.dataDir).rebuild }))?.segment
+  expect(await readdir(getRebuildPaths(east.site.dataDir).data), 'nothing that a supervisor could start').toEqual([])
+  const left = (await readPidFile({ dataDir: getRebuildPaths(east.site.dataDir).rebuild }))?.segment
   expect(await sharedMemory(), 'the server of pg_rewind died of the missing log').toContain(left?.id)
   expect(await reclone(request)).toMatchObject({ method: 'reclone', resumed: false })
   expect(await sharedMemory()).not.toContain(left?.id)
   await awaitStreaming(west.site, east.site, { ...STREAM, epoch: 3 })
   expect((await east.place.query('show cluster_name'))[0]).toEqual({ cluster_name: 'east' })
-  expect((await slotsOf(west.site)).map(({ name, active }) => ({ name, active }))).toEqual([{ name: pair.slot, active: true }])
-  await removeKept(east.site)
+  expect((await listSlots(west.site)).map(({ name, active }) => ({ name, active }))).toEqual([{ name: pair.slot, active: true }])
+  await removeOldDataCopy(east.site)
   expect(await beside(east)).toEqual([])
 })
 
 test('after a clean switch nothing was lost, and the demoted side streams without a rewind', async () => {
-  const { lsn, timeline } = await fence(west.site, { epoch: 4, mode: 'planned', timeoutMs: 60_000 })
-  await promote(east.site, { epoch: 4, recordNoReturn: async () => {}, mustReach: { lsn, timeline } })
-  const fork = await findFork(west.site, east.site)
+  const { lsn, timeline } = await fenceSite(west.site, { epoch: 4, mode: 'planned', timeoutMs: 60_000 })
+  await promoteStandby(east.site, { epoch: 4, recordNoReturn: async () => {}, mustReach: { lsn, timeline } })
+  const fork = await findDivergence(west.site, east.site)
   expect(await exportLostWrites({ old: west.site, fork, sink: folderSink(join(folder, 'clean')) })).toMatchObject({
     unknown: false,
     transactions: 0,
     tables: [],
   })
-  await removeKept(west.site)
-  await rejoin({ site: west.site, primary: east.site, epoch: 4 })
+  await removeOldDataCopy(west.site)
+  await rejoinAsStandby({ site: west.site, primary: east.site, epoch: 4 })
   await awaitStreaming(east.site, west.site, { ...STREAM, epoch: 4 })
-  await rejoin({ site: west.site, primary: east.site, epoch: 4 })
-  expect(await slotsOf(west.site), 'a standby holds back no WAL').toEqual([])
+  await rejoinAsStandby({ site: west.site, primary: east.site, epoch: 4 })
+  expect(await listSlots(west.site), 'a standby holds back no WAL').toEqual([])
   expect(await inspectSite(west.site)).toMatchObject({ role: 'standby', pinned: false })
-  expect((await readControlData(west.site)).state).toBe('in archive recovery')
+  expect((await readSiteControlData(west.site)).state).toBe('in archive recovery')
 })
 
 test('missing grants are named, a slot is made once, and one without a bound is found', async () => {
-  const client = await connect(connectionOf(east.site, { dbname: 'postgres' }))
+  const client = await connect(siteConnectionString(east.site, { dbname: 'postgres' }))
   try {
     await client.query('create role bare login')
-    expect([await rewindGrants(client), await rewindGrants(client, 'repl')]).toEqual([[], []])
-    const missing = await rewindGrants(client, 'bare')
+    expect([await listMissingRewindGrants(client), await listMissingRewindGrants(client, 'repl')]).toEqual([[], []])
+    const missing = await listMissingRewindGrants(client, 'bare')
     expect(missing).toHaveLength(4)
     for (const statement of missing) await client.query(statement)
-    expect(await rewindGrants(client, 'bare')).toEqual([])
+    expect(await listMissingRewindGrants(client, 'bare')).toEqual([])
   } finally {
     await client.end()
   }
   await ensureSlot(east.site)
   await ensureSlot(east.site)
-  expect(await slotBound(east.site)).toMatchObject({ ok: false, next: expect.stringContaining('max_slot_wal_keep_size') })
+  expect(await checkSlotWalLimit(east.site)).toMatchObject({ ok: false, next: expect.stringContaining('max_slot_wal_keep_size') })
 })
 
 test('a canary whose table runs code of somebody else is not written, and the way out is named', async () => {
@@ -306,7 +306,7 @@ test('a site is looked at and written to without running what the owner of its d
   expect(await writeCanary(site, { epoch: 9, note: 'written' })).toMatchObject({ note: 'written' })
   expect(await readCanary(site)).toMatchObject({ note: 'written' })
   await ensureSlot(site)
-  await slotBound(site)
-  await slotsOf(site)
+  await checkSlotWalLimit(site)
+  await listSlots(site)
   expect(await sprungIn(east.place.logFile)).toEqual([])
 })

@@ -4,10 +4,10 @@ import { readdir, readFile, stat } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { awaitStreaming, createPair, type Pair } from '../../scripts/toolbox/pair.ts'
-import { fence } from '../../src/failover/database/fence.ts'
+import { fenceSite } from '../../src/failover/database/fence.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
-import { inspectSite, pidsOf, type Site } from '../../src/failover/database/site.ts'
-import { unfence } from '../../src/failover/database/unfence.ts'
+import { inspectSite, listSitePids, type Site } from '../../src/failover/database/site.ts'
+import { unfenceSite } from '../../src/failover/database/unfence.ts'
 import { until } from '../../src/process/wait.ts'
 import { hammer, openTransaction, type Place, prepared, procedure, silentSocket, type Writer } from '../support/fence-writers.ts'
 import { QUIET, seeded, siteOf } from '../support/sites.ts'
@@ -52,7 +52,7 @@ async function killPostmaster(): Promise<void> {
 
 /** Un-fences for the next round; what was acknowledged must be there, what is there must have been tried. */
 async function reopen(writers: Writer[]): Promise<void> {
-  await unfence(east, ++epoch)
+  await unfenceSite(east, ++epoch)
   const rows = new Set((await pair.primary.query('select id from writes')).map((row) => row['id'] as string))
   const acknowledged = writers.flatMap((writer) => writer.acknowledged.map(({ id }) => id))
   expect(
@@ -81,7 +81,7 @@ describe('after the fence is reported nothing is acknowledged', () => {
       if (dying) await killPostmaster()
       // Up to the moment when the supervisor restarts it, and beyond.
       await delay(random() * (dying ? 1_500 : 100))
-      const report = await fence(east, { epoch: ++epoch, mode, timeoutMs: 60_000 })
+      const report = await fenceSite(east, { epoch: ++epoch, mode, timeoutMs: 60_000 })
       const reportedAt = performance.now()
       const log = await logOnDisk()
 
@@ -96,7 +96,7 @@ describe('after the fence is reported nothing is acknowledged', () => {
       await pair.primary.supervise('unmask')
       expect((await pair.primary.supervise('start')).exitCode, 'a start that only the pin can refuse').not.toBe(0)
       await pair.primary.supervise('mask')
-      expect(await pidsOf(east)).toEqual([])
+      expect(await listSitePids(east)).toEqual([])
       expect(await logOnDisk(), 'the looping procedure went on').toEqual(log)
       expect(report.startRefused.exitCode).not.toBe(0)
       expect(report.pinned).toBe(true)
@@ -132,13 +132,13 @@ test('a killed postmaster leaves a procedure that goes on committing: a planned 
     what: 'the procedure to commit',
   })
   await killPostmaster()
-  await until(async () => (await pidsOf(east)).length === 1, { timeoutMs: 60_000, what: 'all but the procedure to end' })
-  await expect(fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
+  await until(async () => (await listSitePids(east)).length === 1, { timeoutMs: 60_000, what: 'all but the procedure to end' })
+  await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 2_000 })).rejects.toMatchObject({
     code: 'FENCE_UNPROVEN',
     next: expect.stringContaining('fail over without --planned'),
   })
-  expect((await pidsOf(east)).length).toBeGreaterThan(0)
-  const report = await fence(east, { epoch, mode: 'unplanned', timeoutMs: 5_000 })
+  expect((await listSitePids(east)).length).toBeGreaterThan(0)
+  const report = await fenceSite(east, { epoch, mode: 'unplanned', timeoutMs: 5_000 })
   expect(report.killed.length).toBeGreaterThan(0)
   expect(report.cleanShutdown).toBe(false)
   expect(await writer.tryAgain()).toBe(false)
@@ -147,15 +147,15 @@ test('a killed postmaster leaves a procedure that goes on committing: a planned 
 })
 
 test('a fence called again proves it again and changes nothing; an older run may neither fence nor un-fence', async () => {
-  const first = await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
-  const second = await fence(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
+  const first = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+  const second = await fenceSite(east, { epoch, mode: 'planned', timeoutMs: 60_000 })
   expect(first).toMatchObject({ cleanShutdown: true, controlState: 'shut down' })
   expect(second).toMatchObject({ cleanShutdown: true, lsn: first.lsn, timeline: first.timeline, killed: [], pinned: true })
   expect(await inspectSite(east)).toMatchObject({ role: 'down', running: false, pinned: true, epoch, controlState: 'shut down' })
-  await expect(unfence(east, epoch - 1)).rejects.toMatchObject({ code: 'EPOCH_STALE' })
+  await expect(unfenceSite(east, epoch - 1)).rejects.toMatchObject({ code: 'EPOCH_STALE' })
   expect(await inspectSite(east)).toMatchObject({ running: false, pinned: true })
   await reopen([])
-  await expect(fence(east, { epoch: epoch - 1, mode: 'unplanned', timeoutMs: 5_000 })).rejects.toMatchObject({ code: 'EPOCH_STALE' })
+  await expect(fenceSite(east, { epoch: epoch - 1, mode: 'unplanned', timeoutMs: 5_000 })).rejects.toMatchObject({ code: 'EPOCH_STALE' })
   expect(await inspectSite(east)).toMatchObject({ role: 'primary', pinned: false })
 })
 
@@ -165,13 +165,13 @@ test('a standby whose receiver is frozen holds a planned fence back, and not an 
   process.kill(receiver?.['pid'] as number, 'SIGSTOP')
   try {
     await pair.primary.query("insert into writes values ('unseen')")
-    await expect(fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
+    await expect(fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 3_000 })).rejects.toMatchObject({ code: 'FENCE_UNPROVEN' })
     expect((await inspectSite(east)).running).toBe(true)
-    const report = await fence(east, { epoch, mode: 'unplanned', timeoutMs: 1_000 })
+    const report = await fenceSite(east, { epoch, mode: 'unplanned', timeoutMs: 1_000 })
     expect(report).toMatchObject({ proved: true, cleanShutdown: false })
   } finally {
     process.kill(receiver?.['pid'] as number, 'SIGCONT')
   }
-  await unfence(east, ++epoch)
+  await unfenceSite(east, ++epoch)
   expect(await pair.primary.query("select id from writes where id = 'unseen'")).toHaveLength(1)
 })

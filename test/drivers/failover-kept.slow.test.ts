@@ -3,16 +3,16 @@ import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
-import { fence } from '../../src/failover/database/fence.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
+import { fenceSite } from '../../src/failover/database/fence.ts'
 import { folderSink } from '../../src/failover/database/folder-sink.ts'
-import { type Fork, findFork } from '../../src/failover/database/fork.ts'
-import { removeExported } from '../../src/failover/database/kept-copy.ts'
+import { type DivergencePoint, findDivergence } from '../../src/failover/database/fork.ts'
+import { removeOldDataIfExported } from '../../src/failover/database/kept-copy.ts'
 import { exportLostWrites } from '../../src/failover/database/lost-writes.ts'
-import { promote } from '../../src/failover/database/promote.ts'
-import { beginMark, foldersOf } from '../../src/failover/database/rebuild-folders.ts'
+import { promoteStandby } from '../../src/failover/database/promote.ts'
+import { markRebuildBegun, getRebuildPaths } from '../../src/failover/database/rebuild-folders.ts'
 import { reclone } from '../../src/failover/database/reclone.ts'
-import { rejoin } from '../../src/failover/database/rejoin.ts'
+import { rejoinAsStandby } from '../../src/failover/database/rejoin.ts'
 import { rewind } from '../../src/failover/database/rewind.ts'
 import { awaitStreaming } from '../../src/failover/database/streaming.ts'
 import { catchUp, crash, failOver, holdBack, parseCsv, openSides, type Side } from '../support/failback.ts'
@@ -23,7 +23,7 @@ let west: Side
 let folder: string
 
 beforeAll(async () => {
-  folder = await reachableFolder('holdfast-kept-')
+  folder = await createAccessibleTempDir('holdfast-kept-')
   ;({ pair, east, west } = await openSides())
 })
 afterAll(async () => {
@@ -32,28 +32,28 @@ afterAll(async () => {
 })
 
 /** East dies with rows that west never had. Gives the fork as it is found then. */
-async function lose(sql: string, epoch: number): Promise<Fork> {
+async function lose(sql: string, epoch: number): Promise<DivergencePoint> {
   await catchUp(east, west)
   await holdBack(west)
   await east.place.query(sql)
   await crash(east)
   await failOver(east, west, epoch)
-  return findFork(east.site, west.site)
+  return findDivergence(east.site, west.site)
 }
 
-const exported = (fork: Fork, name: string) => exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, name)) })
+const exported = (fork: DivergencePoint, name: string) => exportLostWrites({ old: east.site, fork, sink: folderSink(join(folder, name)) })
 const streams = (primary: Side, standby: Side, epoch: number) => awaitStreaming(primary.site, standby.site, { timeoutMs: 90_000, epoch })
 
-async function rebuilt(fork: Fork, epoch: number): Promise<void> {
+async function rebuilt(fork: DivergencePoint, epoch: number): Promise<void> {
   await rewind({ site: east.site, primary: west.site, fork, epoch })
   await streams(west, east, epoch)
 }
 
 /** As `failover planned` does it, which knows nothing of kept copies. */
 async function home(epoch: number): Promise<void> {
-  const mustReach = await fence(west.site, { epoch, mode: 'planned', timeoutMs: 60_000 })
-  await promote(east.site, { epoch, recordNoReturn: async () => {}, mustReach })
-  await rejoin({ site: west.site, primary: east.site, epoch })
+  const mustReach = await fenceSite(west.site, { epoch, mode: 'planned', timeoutMs: 60_000 })
+  await promoteStandby(east.site, { epoch, recordNoReturn: async () => {}, mustReach })
+  await rejoinAsStandby({ site: west.site, primary: east.site, epoch })
   await streams(east, west, epoch)
 }
 
@@ -73,15 +73,15 @@ test('a copy that an earlier failback left is not taken for the loss of the next
   const second = await lose('insert into t values (777), (778)', 3)
   expect(second).toMatchObject({ timeline: 3 })
 
-  const { kept, data, mark } = foldersOf(east.site.dataDir)
+  const { kept, data, mark } = getRebuildPaths(east.site.dataDir)
   const request = { site: east.site, primary: west.site, fork: second, epoch: 3 }
   await expect(exported(second, 'stale')).rejects.toMatchObject(unfit(kept))
   await expect(rewind(request)).rejects.toMatchObject({ code: 'REWIND_FAILED', message: expect.stringContaining(kept) })
   await expect(reclone(request)).rejects.toMatchObject(unfit(kept))
   await expect(reclone({ ...request, fork: undefined }), 'where nobody knows the fork').rejects.toMatchObject(unfit(kept))
-  expect(await findFork(east.site, west.site), 'still that of the data').toEqual(second)
-  await beginMark(foldersOf(data), 'reclone')
-  expect(await findFork(east.site, west.site), 'also where a rebuild is marked that moved nothing yet').toEqual(second)
+  expect(await findDivergence(east.site, west.site), 'still that of the data').toEqual(second)
+  await markRebuildBegun(getRebuildPaths(data), 'reclone')
+  expect(await findDivergence(east.site, west.site), 'also where a rebuild is marked that moved nothing yet').toEqual(second)
   await rm(mark)
 
   // As the refusal says.
@@ -90,19 +90,19 @@ test('a copy that an earlier failback left is not taken for the loss of the next
   expect(await exported(second, 'second')).toMatchObject({ unknown: false, transactions: 1, tables: [{ rows: 2 }], warnings: [] })
   expect(parseCsv(await readFile(join(folder, 'second', 'lost.shop.public.t.csv'), 'utf8'))).toEqual([['id'], ['777'], ['778']])
   await rebuilt(second, 3)
-  expect(await removeExported(east.site), 'all is exported').toBeUndefined()
+  expect(await removeOldDataIfExported(east.site), 'all is exported').toBeUndefined()
   expect(await readdir(join(data, '..'))).not.toContain('data.before-rewind')
 })
 
 test('what could not be exported is kept through a re-clone, and stays until somebody has looked at it', async () => {
   await home(4)
   const fork = await lose('create table late (id int); insert into late values (1)', 5)
-  const { kept, data } = foldersOf(east.site.dataDir)
+  const { kept, data } = getRebuildPaths(east.site.dataDir)
   const wal = join(data, 'pg_wal')
   for (const name of (await readdir(wal)).filter((one) => /^[0-9A-F]{24}$/.test(one))) await rm(join(wal, name))
   expect(await exported(fork, 'unknown')).toMatchObject({ unknown: true })
   expect(await reclone({ site: east.site, primary: west.site, fork, epoch: 5 })).toMatchObject({ method: 'reclone' })
   await streams(west, east, 5)
-  expect(await removeExported(east.site)).toBe(kept)
+  expect(await removeOldDataIfExported(east.site)).toBe(kept)
   expect(await readdir(kept), 'all of the old data').toContain('base')
 })

@@ -3,9 +3,9 @@ import { rm } from 'node:fs/promises'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { folderSink } from '../../src/failover/database/folder-sink.ts'
-import { findFork } from '../../src/failover/database/fork.ts'
+import { findDivergence } from '../../src/failover/database/fork.ts'
 import { exportLostWrites, type LostWrites } from '../../src/failover/database/lost-writes.ts'
 import { lockOut, setTraps } from '../support/traps.ts'
 import { catchUp, crash, failOver, holdBack, openSides, type Side } from '../support/failback.ts'
@@ -35,7 +35,7 @@ let folder: string
 let lost: LostWrites
 
 beforeAll(async () => {
-  folder = await reachableFolder('holdfast-lost-')
+  folder = await createAccessibleTempDir('holdfast-lost-')
   ;({ pair, east, west } = await openSides())
   for (const name of ['temporary', 'changed', ...Object.keys(DROPS)]) {
     await east.place.query(`create database ${name} strategy file_copy`)
@@ -61,7 +61,7 @@ beforeAll(async () => {
   await crash(east)
   await session.end().catch(() => {})
   await failOver(east, west, 1)
-  const fork = await findFork(east.site, west.site)
+  const fork = await findDivergence(east.site, west.site)
   lost = (await exportLostWrites({ old: east.site, fork, sink: folderSink(folder) })) as LostWrites
 })
 afterAll(async () => {

@@ -3,24 +3,24 @@ import { chmod, mkdir, readdir, readFile, rename, rm, symlink, writeFile } from 
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
-import { createPairActivities } from '../../activities/pair.ts'
+import { createFailoverActivities } from '../../activities/pair.ts'
 import { awaitStreaming, createPair, type Pair } from '../../scripts/toolbox/pair.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { POSTGRES_BIN, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { POSTGRES_BIN, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import type { Config } from '../../src/config/schema.ts'
-import type { PairMode, SiteFacts } from '../../src/contract/failover.ts'
-import { prepareStop } from '../../src/failover/database/before-stop.ts'
-import { readCanary, writeAsClients } from '../../src/failover/database/canary.ts'
-import { awaitReplayEnd, drainArchive, type WalFile } from '../../src/failover/database/drain.ts'
-import { fence, type FenceReport } from '../../src/failover/database/fence.ts'
-import { isPromoted, promote } from '../../src/failover/database/promote.ts'
-import { lagOf } from '../../src/failover/database/replication.ts'
+import type { FailoverMode, SiteFacts } from '../../src/contract/failover.ts'
+import { prepareSwitchover } from '../../src/failover/database/before-stop.ts'
+import { readCanary, writeCanaryAsClient } from '../../src/failover/database/canary.ts'
+import { awaitReplayEnd, drainArchive, type WalFileToArchive } from '../../src/failover/database/drain.ts'
+import { fenceSite, type FenceReport } from '../../src/failover/database/fence.ts'
+import { isPromoted, promoteStandby } from '../../src/failover/database/promote.ts'
+import { measureLag } from '../../src/failover/database/replication.ts'
 import { revokePromotion } from '../../src/failover/database/revoke.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
-import { signsOfLife } from '../../src/failover/database/signs-of-life.ts'
+import { findSignsOfLife } from '../../src/failover/database/signs-of-life.ts'
 import { inspectSite, type Site } from '../../src/failover/database/site.ts'
 import { awaitStreaming as awaitReplicated } from '../../src/failover/database/streaming.ts'
-import { unfence } from '../../src/failover/database/unfence.ts'
+import { unfenceSite } from '../../src/failover/database/unfence.ts'
 import { parseLsn, segmentName } from '../../src/failover/database/wal-position.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { processesIn, signalAll } from '../../src/process/in-folder.ts'
@@ -38,8 +38,8 @@ let east: Site
 let west: Site
 
 async function openPair(): Promise<void> {
-  work = await reachableFolder('holdfast-promote-')
-  archive = await postgresFolder(join(work, 'archive'))
+  work = await createAccessibleTempDir('holdfast-promote-')
+  archive = await createPostgresDir(join(work, 'archive'))
   pair = await createPair({
     dbname: 'shop',
     // No supervisor restarts a primary that a test has killed.
@@ -62,7 +62,7 @@ async function closePair(): Promise<void> {
   await rm(work, { recursive: true, force: true })
 }
 
-const push = ({ path, name }: WalFile) => ({ program: 'cp', args: [path, join(archive, name)] })
+const push = ({ path, name }: WalFileToArchive) => ({ program: 'cp', args: [path, join(archive, name)] })
 const ids = async (side: { query(sql: string): Promise<Record<string, unknown>[]> }) =>
   (await side.query('select id from writes order by id')).map((row) => row['id'])
 
@@ -91,11 +91,11 @@ async function frozenStraggler(epoch: number) {
   }
 }
 
-async function planFor(mode: PairMode) {
+async function planFor(mode: FailoverMode) {
   const sites = { east: pair.primary.config, west: pair.standby.config }
   const group = { database: pair.database, sites, primary: 'east', traffic: [], maxLag: '16MB', approvals: { count: 0, within: '1m' } }
   const config = { sources: {}, failoverGroups: { shop: group } } as unknown as Config
-  const { planSwitch } = createPairActivities({ config } as Parameters<typeof createPairActivities>[0])
+  const { planSwitch } = createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
   const look = async (site: Site): Promise<SiteFacts> => ({
     ...(await inspectSite(site)),
     reachable: true,
@@ -121,14 +121,14 @@ describe('one pair, from streaming to a planned switch', () => {
     })
 
     test('a side that people call dead is alive where its server answers, or where the standby still receives from it', async () => {
-      expect(await signsOfLife(east, west)).toEqual([`its server answers at ${east.address}:${east.port}`])
+      expect(await findSignsOfLife(east, west)).toEqual([`its server answers at ${east.address}:${east.port}`])
       const unreachable = { ...east, port: await freePort(east.address) }
       let writing = true
       const writes = (async () => {
         for (; writing; await delay(200)) await pair.primary.query('select pg_logical_emit_message(true, $$test$$, $$x$$)')
       })()
       try {
-        expect(await signsOfLife(unreachable, west)).toEqual(['west still receives its WAL'])
+        expect(await findSignsOfLife(unreachable, west)).toEqual(['west still receives its WAL'])
       } finally {
         writing = false
         await writes
@@ -141,9 +141,9 @@ describe('one pair, from streaming to a planned switch', () => {
         expect(await pair.standby.query('select status from pg_stat_wal_receiver')).toEqual([{ status: 'streaming' }])
         await pair.standby.query("alter system set wal_receiver_timeout = '8s'")
         await pair.standby.query('select pg_reload_conf()')
-        expect(await signsOfLife(unreachable, west)).toEqual([])
+        expect(await findSignsOfLife(unreachable, west)).toEqual([])
         // Frozen is not dead: it may go on.
-        expect(await signsOfLife(east, west)).toHaveLength(1)
+        expect(await findSignsOfLife(east, west)).toHaveLength(1)
       } finally {
         signalAll(frozen, 'SIGCONT')
       }
@@ -170,7 +170,7 @@ describe('one pair, from streaming to a planned switch', () => {
       await pair.standby.query('select pg_wal_replay_pause()')
       await pair.primary.query('insert into writes select generate_series(1, 5000)')
       let ended = false
-      const preparing = prepareStop(east, 60_000).finally(() => {
+      const preparing = prepareSwitchover(east, 60_000).finally(() => {
         ended = true
       })
       const checkpointed = async () =>
@@ -187,7 +187,7 @@ describe('one pair, from streaming to a planned switch', () => {
     })
 
     test('the lag of a standby is known in bytes and in seconds', async () => {
-      const lag = () => lagOf(east, west)
+      const lag = () => measureLag(east, west)
       await awaitStreaming(pair.primary)
       await pair.primary.query('insert into writes values (1)')
       await until(async () => (await lag()).seconds === 0, { timeoutMs: 60_000, what: 'the standby to replay all' })
@@ -216,7 +216,7 @@ describe('one pair, from streaming to a planned switch', () => {
     })
 
     test('the first good write commits as clients do: one that waits for a standby that is not there is none, and says what to change', async () => {
-      const first = (note: string, timeoutMs = 60_000) => writeAsClients(east, { epoch: 1, note }, timeoutMs)
+      const first = (note: string, timeoutMs = 60_000) => writeCanaryAsClient(east, { epoch: 1, note }, timeoutMs)
       expect(await first('alone')).toMatchObject({ epoch: 1, note: 'alone' })
       await pair.primary.query("alter system set synchronous_standby_names = 'nobody'")
       await pair.primary.query('select pg_reload_conf()')
@@ -238,11 +238,11 @@ describe('one pair, from streaming to a planned switch', () => {
 
   describe('fenced, and started again', () => {
     test('a worker frozen before it sends the promotion, past an abort, does not promote when it thaws', async () => {
-      await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+      await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
       const straggler = await frozenStraggler(epoch)
       try {
         expect(await revokePromotion(west, ++epoch)).toMatchObject({ epoch, killed: [], promoted: false })
-        await unfence(east, epoch)
+        await unfenceSite(east, epoch)
         await pair.primary.query('insert into writes values (1)')
         await straggler.thaw()
         expect(await straggler.said(/refused: \w+|promoted.*/)).toBe('refused: EPOCH_STALE')
@@ -264,8 +264,8 @@ describe('one pair, from streaming to a planned switch', () => {
       for (const name of await readdir(POSTGRES_BIN)) if (name !== 'psql') await symlink(join(POSTGRES_BIN, name), join(binDir, name))
       await writeFile(join(binDir, 'psql'), `#!/bin/sh\necho $$ >${frozen}\nkill -STOP $$\nexec ${POSTGRES_BIN}/psql "$@"\n`)
       await chmod(join(binDir, 'psql'), 0o755)
-      await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
-      const sent = promote({ ...west, binDir }, { epoch, recordNoReturn: noReturn }).then(
+      await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+      const sent = promoteStandby({ ...west, binDir }, { epoch, recordNoReturn: noReturn }).then(
         () => 'promoted',
         (error: { code: string }) => error.code,
       )
@@ -278,19 +278,19 @@ describe('one pair, from streaming to a planned switch', () => {
       const revoked = await revokePromotion(west, ++epoch, { patienceMs: 300 })
       expect(revoked).toMatchObject({ promoted: false, restarted: true, killed: expect.arrayContaining([pid]) })
       expect(await sent).toBe('PROCESS_FAILED')
-      await unfence(east, epoch)
+      await unfenceSite(east, epoch)
       await awaitStreaming(pair.primary)
       expect(await isPromoted(west)).toBe(false)
     })
 
     test('a pg_wal that cannot be read is said to be out of reach, and the standby comes to a stable end', async () => {
       process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-      await fence(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
+      await fenceSite(east, { epoch: ++epoch, mode: 'unplanned', timeoutMs: 5_000 })
       await rename(join(east.dataDir, 'pg_wal'), join(work, 'lost-disk'))
       expect(await drainArchive(east, push)).toMatchObject({ reachable: false, segments: [], why: expect.stringContaining('pg_wal') })
       expect(await awaitReplayEnd(west, { quietMs: 500 })).toMatchObject({ reached: true })
       await rename(join(work, 'lost-disk'), join(east.dataDir, 'pg_wal'))
-      await unfence(east, ++epoch)
+      await unfenceSite(east, ++epoch)
     })
   })
 
@@ -306,18 +306,18 @@ describe('one pair, from streaming to a planned switch', () => {
       await awaitReplicated(east, west, { timeoutMs: 60_000, epoch })
       await pair.standby.query('select pg_wal_replay_pause()')
       await pair.primary.query('insert into writes select generate_series(1, 5000)')
-      fenced = await fence(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
+      fenced = await fenceSite(east, { epoch: ++epoch, mode: 'planned', timeoutMs: 60_000 })
     })
 
     test('a standby on another timeline is not promoted in a planned switch', async () => {
-      await expect(promote(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
+      await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: { ...fenced, timeline: 7 } })).rejects.toMatchObject({
         code: 'STANDBY_UNHEALTHY',
       })
       expect(await isPromoted(west)).toBe(false)
     })
 
     test('a planned promotion waits for the checkpoint of the clean stop', async () => {
-      await expect(promote(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 })).rejects.toMatchObject({
+      await expect(promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced, timeoutMs: 500 })).rejects.toMatchObject({
         code: 'LAG_TOO_LARGE',
       })
       expect(recorded).toBe(0)
@@ -326,17 +326,17 @@ describe('one pair, from streaming to a planned switch', () => {
 
     test('a planned switch promotes what was stopped cleanly, once, with its canary', async () => {
       await pair.standby.query('select pg_wal_replay_resume()')
-      const report = await promote(west, { epoch, recordNoReturn, mustReach: fenced })
+      const report = await promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced })
       forkLsn = report.forkLsn
       expect(report).toMatchObject({ timeline: 2, previousTimeline: 1, alreadyPromoted: false })
       expect(recorded).toBe(1)
       expect(await ids(pair.standby)).toHaveLength(5000)
       expect(await readCanary(west)).toMatchObject({ epoch, note: 'promoted' })
-      const again = await promote(west, { epoch, recordNoReturn, mustReach: fenced })
+      const again = await promoteStandby(west, { epoch, recordNoReturn, mustReach: fenced })
       expect(again).toMatchObject({ timeline: 2, forkLsn, alreadyPromoted: true })
       expect(recorded).toBe(1)
-      await expect(promote(west, { epoch: ++epoch, recordNoReturn: noReturn })).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY' })
-      expect(await lagOf(east, west)).toMatchObject({ known: false })
+      await expect(promoteStandby(west, { epoch: ++epoch, recordNoReturn: noReturn })).rejects.toMatchObject({ code: 'STANDBY_UNHEALTHY' })
+      expect(await measureLag(east, west)).toMatchObject({ known: false })
     })
 
     test('after a clean switch the archive has one way: of the old timeline nothing from the segment on where the new one begins', async () => {
@@ -368,21 +368,21 @@ describe.each(['in the middle of a segment', 'at the end of a segment'])('a log 
       if (batch > 2) await pair.primary.query('select pg_switch_wal()')
       await pair.primary.query(`insert into writes select generate_series(${batch * 200 + 1}, ${(batch + 1) * 200})`)
     }
-    expect((await lagOf(east, west)).bytes).toBeGreaterThan(16 * 1024 * 1024)
+    expect((await measureLag(east, west)).bytes).toBeGreaterThan(16 * 1024 * 1024)
     const whole = where.startsWith('at the end')
     // Every 15 seconds the background writer logs the running transactions, which would begin a new segment.
     const [writer] = await pair.primary.query("select pid from pg_stat_activity where backend_type = 'background writer'")
     process.kill(writer?.['pid'] as number, 'SIGSTOP')
     if (whole) await pair.primary.query('select pg_switch_wal()')
     process.kill((await readPidFile(east))?.pid as number, 'SIGKILL')
-    await fence(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
+    await fenceSite(east, { epoch: 1, mode: 'unplanned', timeoutMs: 5_000 })
     thaw()
     const drained = await drainArchive(east, push)
     expect(drained).toMatchObject({ reachable: true, timeline: 1, lastRecord: expect.any(String) })
     expect(drained.partial === undefined).toBe(whole)
     const end = await awaitReplayEnd(west, { quietMs: 2_000, mustPass: drained.lastRecord })
     expect(end.reached).toBe(true)
-    await promote(west, { epoch: 1, recordNoReturn: noReturn })
+    await promoteStandby(west, { epoch: 1, recordNoReturn: noReturn })
     expect(await ids(pair.standby)).toHaveLength(1000)
     expect(await drainArchive(east, push)).toMatchObject({ reachable: true, lastRecord: drained.lastRecord })
   })

@@ -3,11 +3,11 @@ import { copyFile, mkdir, mkdtemp, readdir, rename, rm, writeFile } from 'node:f
 import { join } from 'node:path'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { type Cluster, createCluster, OS_USER, POSTGRES_BIN, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, OS_USER, POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { folderSink } from '../../src/failover/database/folder-sink.ts'
-import { removeKept } from '../../src/failover/database/kept-copy.ts'
+import { removeOldDataCopy } from '../../src/failover/database/kept-copy.ts'
 import { exportLostWrites } from '../../src/failover/database/lost-writes.ts'
-import { type Walked, committedAfter } from '../../src/failover/database/wal-walk.ts'
+import { type WalScanResult, scanCommitsAfter } from '../../src/failover/database/wal-walk.ts'
 
 let cluster: Cluster
 let folder: string
@@ -23,7 +23,7 @@ const lsn = async () => String((await cluster.query('select pg_current_wal_inser
 const segments = async () => (await readdir(join(cluster.dataDir, 'pg_wal'))).filter((name) => /^[0-9A-F]{24}$/.test(name)).sort()
 
 beforeAll(async () => {
-  folder = await reachableFolder('holdfast-walk-')
+  folder = await createAccessibleTempDir('holdfast-walk-')
   archive = join(folder, 'archive')
   cluster = await createCluster({ settings: { wal_keep_size: '1GB', max_wal_size: '1GB' } })
   await cluster.query(
@@ -60,13 +60,13 @@ afterAll(async () => {
   await rm(folder, { recursive: true, force: true })
 })
 
-function walk(from: string, withArchive = false, binDir = POSTGRES_BIN): Promise<Walked> {
+function walk(from: string, withArchive = false, binDir = POSTGRES_BIN): Promise<WalScanResult> {
   const archiveGet = async (segment: string, into: string) =>
     copyFile(join(archive, segment), into).then(
       () => true,
       () => false,
     )
-  return committedAfter({
+  return scanCommitsAfter({
     binDir,
     walDir: join(cluster.dataDir, 'pg_wal'),
     timeline: 1,
@@ -172,10 +172,10 @@ test('rows of which only the log is left, in the archive, are not claimed to be 
   ] as const) {
     const report = await without([...gone], () => lost())
     expect(report).toMatchObject({ unknown: true, why: expect.stringMatching(why) })
-    await removeKept(old)
+    await removeOldDataCopy(old)
   }
   expect(await lost()).toMatchObject({ unknown: false, transactions: 3, tables: [{ name: 'public.t', rows: 2, deletes: 7 }] })
-  await removeKept(old)
+  await removeOldDataCopy(old)
 })
 
 function segmentAt(position: string): string {

@@ -3,13 +3,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { startFalkorDB } from '../../scripts/toolbox/falkordb.ts'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, RestoreChoice, SourceDriver, Target } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore, DriverRestoreOptions, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
 import { checkRdb } from '../../src/drivers/redis/check.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import {
   contextFor,
   describeDriver,
@@ -23,11 +23,11 @@ import {
 import { FALKOR_PROGRAMS, falkorConfig, fillGraphs, graphContents } from '../support/falkordb.ts'
 import { ask, leftIn, REDIS_PROGRAMS, redisDriver, withRedis } from '../support/redis.ts'
 
-const here = lookUp('falkordb-redis-server') !== undefined
+const here = lookUpProgram('falkordb-redis-server') !== undefined
 
 const changed =
   (graph: string, cypher: string) =>
-  async ({ connection }: Target): Promise<void> => {
+  async ({ connection }: RestoredInstance): Promise<void> => {
     await withRedis(connection, async (client) => {
       await client.config('SET', 'replica-read-only', 'no')
       await client.call('GRAPH.QUERY', graph, cypher)
@@ -110,10 +110,10 @@ describe.skipIf(!here)('FalkorDB', () => {
       await rm(repository.dir, { recursive: true, force: true })
       await rm(scratchDir, { recursive: true, force: true })
     })
-    const live = (): LiveRestore => driver.live as LiveRestore
-    const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
-    const place = (choice: RestoreChoice = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
-    const restoreLive = async (choice: RestoreChoice = {}) => {
+    const live = (): InPlaceRestore => driver.live as InPlaceRestore
+    const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+    const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
+    const restoreLive = async (choice: DriverRestoreOptions = {}) => {
       const confirm = await live().fingerprint()
       await live().check(manifest, confirm, choice)
       const { oid } = await live().restoreAside(contextFor(), manifest, artifacts(), place(choice))

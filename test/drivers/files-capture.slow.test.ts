@@ -8,13 +8,13 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
 import type { Progress } from '../../src/drivers/driver.ts'
-import { type Entry, readEntries } from '../../src/drivers/files/entries.ts'
-import { asText, below } from '../../src/drivers/files/names.ts'
-import { indexIn, treeIn } from '../../src/drivers/files/scratch.ts'
-import { EVERYTHING } from '../../src/drivers/files/selection.ts'
-import { heardFrom } from '../../src/drivers/files/tar-messages.ts'
-import { walk } from '../../src/drivers/files/walk.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { type TreeEntry, readEntries } from '../../src/drivers/files/entries.ts'
+import { toText, toAbsoluteBytes } from '../../src/drivers/files/names.ts'
+import { getIndexPath, getTreePath } from '../../src/drivers/files/scratch.ts'
+import { SELECT_ALL } from '../../src/drivers/files/selection.ts'
+import { parseTarMessages } from '../../src/drivers/files/tar-messages.ts'
+import { walkTree } from '../../src/drivers/files/walk.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { dir, driverOf, put, repository, root, useFolder } from '../support/files/live.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
@@ -24,17 +24,17 @@ const take = (more: object = {}, context = contextFor()) => takePoint(driverOf(m
 
 async function restored(manifest: Manifest, parts?: string[]): Promise<string> {
   const into = join(dir, 'restored')
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driverOf().restore(contextFor(), manifest, source, { dir: into, ...(parts && { choice: { parts } }) })
   if (!parts) expect(failures(await driverOf().verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
-  return treeIn(into)
+  return getTreePath(into)
 }
 
-async function indexOf(manifest: Manifest): Promise<Entry[]> {
+async function indexOf(manifest: Manifest): Promise<TreeEntry[]> {
   await restored(manifest)
   return restoredIndex()
 }
-const restoredIndex = () => collect(readEntries(createReadStream(indexIn(join(dir, 'restored')))))
+const restoredIndex = () => collect(readEntries(createReadStream(getIndexPath(join(dir, 'restored')))))
 async function collect<T>(each: AsyncIterable<T>): Promise<T[]> {
   const all: T[] = []
   for await (const one of each) all.push(one)
@@ -42,7 +42,7 @@ async function collect<T>(each: AsyncIterable<T>): Promise<T[]> {
 }
 /** Names of what is stored, without folders. */
 const storedIn = async (manifest: Manifest) =>
-  (await indexOf(manifest)).filter(({ type }) => type !== 'folder').map(({ path }) => asText(path))
+  (await indexOf(manifest)).filter(({ type }) => type !== 'folder').map(({ path }) => toText(path))
 
 describe('a restored tree', () => {
   it('is the tree as it was: names of any bytes, modes, owners, times, links, holes, attributes', async () => {
@@ -59,8 +59,8 @@ describe('a restored tree', () => {
     const files = (await restoredIndex()).filter(({ type }) => type === 'file')
     expect(files.length).toBeGreaterThan(10)
     for (const { path, blake3: digest, size } of files) {
-      const content = await readFile(below(root, path))
-      expect([asText(path), digest, size]).toEqual([asText(path), blake3(content).toString('hex'), content.length])
+      const content = await readFile(toAbsoluteBytes(root, path))
+      expect([toText(path), digest, size]).toEqual([toText(path), blake3(content).toString('hex'), content.length])
     }
   })
 
@@ -233,15 +233,17 @@ describe('a tree that cannot be read whole', () => {
   it.runIf(process.getuid?.() === 0)('ends the backup where a folder may not be read, naming it', async () => {
     await put('closed/file')
     await chmod(join(root, 'closed'), 0o700)
-    const failure = await asNobody(() => collect(walk(root, EVERYTHING)).catch((error: unknown) => error))
+    const failure = await asNobody(() => collect(walkTree(root, SELECT_ALL)).catch((error: unknown) => error))
     expect(failure).toMatchObject({ code: 'SOURCE_UNFIT', object: join(root, 'closed'), next: expect.stringContaining('exclude') })
   })
 
   it('ends the backup where a file may not be read, naming it', () => {
     const said = '/usr/bin/tar: a b: Cannot open: Permission denied\ntar: Exiting with failure status due to previous errors\n'
-    expect(() => heardFrom({ exitCode: 2, stderr: said, truncated: false }, '/srv')).toThrow('Cannot read /srv/a b: Permission denied')
+    expect(() => parseTarMessages({ exitCode: 2, stderr: said, truncated: false }, '/srv')).toThrow(
+      'Cannot read /srv/a b: Permission denied',
+    )
     expect(() =>
-      heardFrom({ exitCode: 2, stderr: 'tar: x: Read error at byte 0: Input/output error\n', truncated: false }, '/srv'),
+      parseTarMessages({ exitCode: 2, stderr: 'tar: x: Read error at byte 0: Input/output error\n', truncated: false }, '/srv'),
     ).toThrow('Input/output')
   })
 
@@ -257,7 +259,7 @@ it('an archive that is not the one of the index is not restored', async () => {
   await put('a', 'two')
   const second = await take()
   const mixed = [first, second].map(({ artifacts }, at) => artifacts[at]).filter((artifact) => artifact !== undefined)
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const restoring = driverOf().restore(contextFor(), { ...second, artifacts: mixed }, source, { dir: join(dir, 'mixed') })
   await expect(restoring).rejects.toMatchObject({
     code: 'INTEGRITY',
@@ -269,7 +271,7 @@ it('the index says what every file is, in lines that anybody can read', async ()
   await put('a b', 'abc')
   const manifest = await take()
   await restored(manifest)
-  const lines = (await readFile(indexIn(join(dir, 'restored')), 'utf8')).trim().split('\n')
+  const lines = (await readFile(getIndexPath(join(dir, 'restored')), 'utf8')).trim().split('\n')
   expect(lines.map((line) => JSON.parse(line))).toMatchObject([
     { path: '.', type: 'folder' },
     // Of `abc`, as the paper on BLAKE3 has it.

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { filesSource } from '../../src/drivers/files/config.ts'
-import { createFiles } from '../../src/drivers/files/index.ts'
+import { createFilesDriver } from '../../src/drivers/files/index.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
@@ -34,7 +34,7 @@ const put = async (name: string, text = name) => {
   await mkdir(join(root, name, '..'), { recursive: true })
   await writeFile(join(root, name), text)
 }
-const driverOf = (more: object = {}) => createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
+const driverOf = (more: object = {}) => createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...more }))
 const take = (more: object = {}) => takePoint(driverOf(more), repository, nextRequest())
 
 describe('a backup of a folder in a git repository', () => {

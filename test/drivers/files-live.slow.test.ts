@@ -4,7 +4,7 @@ import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreChoice } from '../../src/drivers/driver.ts'
+import type { DriverRestoreOptions } from '../../src/drivers/driver.ts'
 import { contextFor } from '../conformance/driver.ts'
 import { beside, diff, dir, driverOf, filling, live, put, restoreOver, root, source, take, text, useFolder } from '../support/files/live.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
@@ -268,7 +268,7 @@ describe('a diff', () => {
 
 describe('a restore into another folder', () => {
   let runs = 0
-  const into = (folder: string, manifest: Manifest, choice: RestoreChoice = {}) =>
+  const into = (folder: string, manifest: Manifest, choice: DriverRestoreOptions = {}) =>
     driverOf().restore(contextFor(), manifest, source(), { dir: join(dir, `restore-${++runs}`), choice: { into: folder, ...choice } })
 
   it('makes it, leaves the live one alone, and may be repeated', async () => {

@@ -3,18 +3,18 @@ import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
 import { parse } from 'yaml'
-import { lookUp } from '../../scripts/toolbox/find.ts'
-import { askLedger, ledger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
-import { nextOfOthers } from '../../src/cli/offline-others.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
+import { runLedger, ledgerCommandLine, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/sources/command.ts'
+import { listManualSteps } from '../../src/cli/offline-others.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
-import { createCommand } from '../../src/drivers/command/index.ts'
+import { createCommandDriver } from '../../src/drivers/command/index.ts'
 import { filesSource } from '../../src/drivers/files/config.ts'
-import { createFiles } from '../../src/drivers/files/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createFilesDriver } from '../../src/drivers/files/index.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
-import { shellWord } from '../../src/core/shell.ts'
+import { quoteShellArg } from '../../src/core/shell.ts'
 import { nextRequest, takePoint } from '../conformance/driver.ts'
 import { dir, repository, root, useFolder } from '../support/files/live.ts'
 import { describeTree, fillTree } from '../support/files/tree.ts'
@@ -52,7 +52,7 @@ it.each(['files', 'command'] as const)('the configurations of %s hold', (readme)
 
 it('a tree is opened by age, zstd and tar, with its index', async () => {
   await fillTree(root)
-  const driver = createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root }))
+  const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
   const manifest = await takePoint(driver, repository, nextRequest())
   await fetchAll(manifest)
   await mkdir(join(dir, 'restored'))
@@ -62,13 +62,13 @@ it('a tree is opened by age, zstd and tar, with its index', async () => {
   expect(lines.length).toBe((await describeTree(root)).trimEnd().split('\n').length)
 
   // The commands that an offline restore prints bring the tree back too.
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
-  await shell(nextOfOthers(manifest, dir).join('\n'))
+  await shell(listManualSteps(manifest, dir).join('\n'))
   expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
 })
 
-it.runIf(lookUp('gpg') !== undefined)('with GPG inside, by the keyring too', async () => {
+it.runIf(lookUpProgram('gpg') !== undefined)('with GPG inside, by the keyring too', async () => {
   await fillTree(root)
   const home = join(dir, 'g')
   await mkdir(home, { mode: 0o700 })
@@ -79,15 +79,17 @@ it.runIf(lookUp('gpg') !== undefined)('with GPG inside, by the keyring too', asy
       args: ['--batch', '--passphrase', '', '--quick-generate-key', 'team@x.org', 'default', 'default', 'never'],
       env,
     })
-    const driver = createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root, gpg: { recipients: ['team@x.org'], home } }))
+    const driver = createFilesDriver(
+      filesSource.parse({ driver: 'files', repository: 'hot', root, gpg: { recipients: ['team@x.org'], home } }),
+    )
     const manifest = await takePoint(driver, repository, nextRequest())
     await fetchAll(manifest)
     await mkdir(join(dir, 'restored'))
     await shell(blocks('files', 'sh gpg')[0] ?? 'exit 1', env)
     expect(await describeTree(join(dir, 'restored'))).toBe(await describeTree(root))
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     for (const artifact of manifest.artifacts) await source.toFile(artifact, join(dir, artifact.part))
-    await shell(nextOfOthers(manifest, dir).join('\n'), env)
+    await shell(listManualSteps(manifest, dir).join('\n'), env)
     expect(await describeTree(join(dir, 'tree'))).toBe(await describeTree(root))
   } finally {
     await run({ program: 'gpgconf', args: ['--kill', 'all'], env })
@@ -95,20 +97,23 @@ it.runIf(lookUp('gpg') !== undefined)('with GPG inside, by the keyring too', asy
 })
 
 it("a store's contents are given to its own restore by hand", async () => {
-  await askLedger('init', root)
+  await runLedger('init', root)
   const commands = ledgerCommands(root)
-  const driver = createCommand(commandSource.parse({ driver: 'command', repository: 'hot', commands, env: { LEDGER_WORD: 'word' } }), {
-    source: 'ledger',
-    secret: async () => TOKEN,
-  })
+  const driver = createCommandDriver(
+    commandSource.parse({ driver: 'command', repository: 'hot', commands, env: { LEDGER_WORD: 'word' } }),
+    {
+      source: 'ledger',
+      secret: async () => TOKEN,
+    },
+  )
   const manifest = await takePoint(driver, repository, nextRequest())
   await fetchAll(manifest)
   await mkdir(join(dir, 'scratch'))
-  const program = ledger('restore', root).map(shellWord).join(' ')
+  const program = ledgerCommandLine('restore', root).map(quoteShellArg).join(' ')
   const [byHand = 'exit 1'] = blocks('command', 'sh restore')
   await shell(byHand.replace('/opt/ledger/bin/ledger restore', program))
   expect(await ledgerContents(join(dir, 'scratch'))).toBe(await ledgerContents(root))
-  expect(nextOfOthers(manifest, dir)[0]).toContain(`< ${join(dir, 'data')}`)
+  expect(listManualSteps(manifest, dir)[0]).toContain(`< ${join(dir, 'data')}`)
 })
 
 it('the example for Elasticsearch is a script that bash can read', async () => {

@@ -2,12 +2,12 @@ import { chmod, lstat, lutimes, mkdir, mkdtemp, readFile, rm, stat, symlink, unl
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { filesSource, type FilesSourceConfig } from '../../src/drivers/files/config.ts'
-import { createFiles } from '../../src/drivers/files/index.ts'
-import { treeIn } from '../../src/drivers/files/scratch.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createFilesDriver } from '../../src/drivers/files/index.ts'
+import { getTreePath } from '../../src/drivers/files/scratch.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import {
   contextFor,
@@ -25,11 +25,11 @@ const configOf = (more: Partial<FilesSourceConfig> & { root: string }) => filesS
 
 const inTree =
   (name: string, act: (file: string) => Promise<unknown>) =>
-  async ({ dir }: Target) => {
-    const file = join(treeIn(dir), name)
-    const folder = await stat(treeIn(dir))
+  async ({ dir }: RestoredInstance) => {
+    const file = join(getTreePath(dir), name)
+    const folder = await stat(getTreePath(dir))
     await act(file)
-    await utimes(treeIn(dir), folder.atime, folder.mtime)
+    await utimes(getTreePath(dir), folder.atime, folder.mtime)
   }
 
 /** Changes the content and sets everything else back. */
@@ -50,7 +50,7 @@ async function openHarness(): Promise<DriverHarness> {
   const scratchRoot = join(dir, 'scratch')
   await mkdir(scratchRoot)
   return {
-    driver: createFiles(configOf({ root })),
+    driver: createFilesDriver(configOf({ root })),
     scratchRoot,
     state: () => describeTree(root),
     leftovers: async () => [],
@@ -146,7 +146,7 @@ describe('with GPG', () => {
   let root: string
   let home: string
   let repository: Repository
-  const present = lookUp('gpg') !== undefined
+  const present = lookUpProgram('gpg') !== undefined
 
   beforeAll(async () => {
     // A socket of GPG's agent is in its home, and its path may not be long.
@@ -171,8 +171,8 @@ describe('with GPG', () => {
   })
 
   const driverOf = (gpg: object | undefined) =>
-    createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
-  const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+    createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root, ...(gpg && { gpg }) }))
+  const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
   it.runIf(present)('a point says that GPG is inside, is proved with the secret key, and shows no name without it', async () => {
     const driver = driverOf({ recipients: [TEAM], home })

@@ -3,10 +3,10 @@ import { randomBytes } from 'node:crypto'
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type GarageServer, startGarage } from '../../scripts/toolbox/garage.ts'
-import { collect } from '../../src/cli/doctor/finding.ts'
-import { examineRepositories } from '../../src/cli/doctor/repositories.ts'
+import { createDoctorRecorder } from '../../src/cli/doctor/finding.ts'
+import { checkRepositories } from '../../src/cli/doctor/repositories.ts'
 import { repositorySchema } from '../../src/config/schema/repositories.ts'
 import type { Config, RepositoryConfig } from '../../src/config/schema.ts'
 import { initRepository } from '../../src/storage/init-repository.ts'
@@ -18,7 +18,7 @@ import { pushWal } from '../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, segmentBytes } from '../support/archive.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 
-describe.skipIf(!lookUp('garage'))('a repository on Garage', () => {
+describe.skipIf(!lookUpProgram('garage'))('a repository on Garage', () => {
   let server: GarageServer
   let archive: ArchiveUnderTest
   const opened: Store[] = []
@@ -44,8 +44,8 @@ describe.skipIf(!lookUp('garage'))('a repository on Garage', () => {
   }
 
   async function failedChecks(config: RepositoryConfig) {
-    const findings = collect('repositories')
-    await examineRepositories({ repositories: { hot: config } } as unknown as Config, findings)
+    const findings = createDoctorRecorder('repositories')
+    await checkRepositories({ repositories: { hot: config } } as unknown as Config, findings)
     return findings.all.filter(({ ok }) => !ok)
   }
 

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { PointKind } from '../../src/core/ids.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { createPhysicalSource, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 
 let source: PhysicalSource
@@ -16,7 +16,7 @@ const labels = async () => (await engine().info()).backups.map(({ label }) => la
 const labelOf = async (id: string) => (await engine().info()).backups.find(({ pointId }) => pointId === id)?.label as string
 
 const capture = (id: string, kind: PointKind, known: string[], context = quiet()) => {
-  const sink = createSink({ store: source.store, prefix: `${id}/`, attempt: 1, recipients: [source.identity.recipient] })
+  const sink = createArtifactSink({ store: source.store, prefix: `${id}/`, attempt: 1, recipients: [source.identity.recipient] })
   return source.driver.capture(context, { id, kind, attempt: 1, known }, sink)
 }
 

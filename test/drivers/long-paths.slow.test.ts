@@ -3,14 +3,14 @@ import { existsSync } from 'node:fs'
 import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
-import { POSTGRES_BIN, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { shortPath } from '../../src/drivers/common/short-path.ts'
 import { withClient } from '../../src/drivers/postgres-common/connect.ts'
 import {
   destroyInstance,
   makeScratchFolder,
-  postgresUser,
-  socketDirOf,
+  resolvePostgresUser,
+  scratchSocketDir,
   startInstance,
   stopInstance,
 } from '../../src/drivers/postgres-common/instance.ts'
@@ -21,7 +21,7 @@ import { REDIS_PROGRAMS } from '../support/redis.ts'
 let root: string
 let dir: string
 beforeEach(async () => {
-  root = await reachableFolder('hf-long-')
+  root = await createAccessibleTempDir('hf-long-')
   dir = join(root, 'volume-'.repeat(20))
 })
 afterEach(async () => {
@@ -36,14 +36,14 @@ it('PostgreSQL answers there, also after a reboot emptied /tmp, and leaves no li
   await run({
     program: join(instance.binDir, 'initdb'),
     args: ['-N', '-U', 'postgres', instance.dataDir],
-    user: postgresUser(undefined),
+    user: resolvePostgresUser(undefined),
     cwd: dir,
   })
   await startInstance(instance)
   await stopInstance(instance)
   await rm(shortPath(dir))
   await startInstance(instance)
-  const { rows } = await withClient(`host=${socketDirOf(dir)} user=postgres dbname=postgres`, {}, (client) =>
+  const { rows } = await withClient(`host=${scratchSocketDir(dir)} user=postgres dbname=postgres`, {}, (client) =>
     client.query('show data_directory'),
   )
   expect(rows).toEqual([{ data_directory: instance.dataDir }])

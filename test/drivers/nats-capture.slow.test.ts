@@ -4,10 +4,10 @@ import { join } from 'node:path'
 import { AckPolicy, headers, Match, RetentionPolicy, type StreamConfig } from 'nats'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { ArtifactSink, Captured, SourceDriver } from '../../src/drivers/driver.ts'
+import type { ArtifactSink, BackupOutput, SourceDriver } from '../../src/drivers/driver.ts'
 import { withScratch } from '../../src/drivers/nats/server.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../conformance/driver.ts'
 import { manifestOf } from '../support/manifest.ts'
 import { type Nats, openNats } from '../support/nats.ts'
@@ -45,7 +45,7 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
   const context = contextFor()
   const { versions } = await by.preflight(context)
   const prefix = `holdfast/v1/orders/${request.id}/data/`
-  const sink = createSink({ store: repository.store, prefix, attempt: 1, recipients: [repository.identity.recipient] })
+  const sink = createArtifactSink({ store: repository.store, prefix, attempt: 1, recipients: [repository.identity.recipient] })
   const disturbed: ArtifactSink = {
     ...sink,
     async storeStream(part) {
@@ -53,11 +53,11 @@ async function take(meanwhile: Record<string, () => Promise<unknown>> = {}, by =
       return sink.storeStream(part)
     },
   }
-  const captured: Captured = await by.capture(context, request, disturbed)
+  const captured: BackupOutput = await by.capture(context, request, disturbed)
   return manifestOf('nats', request, captured, versions)
 }
 
-const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
 async function prove(manifest: Manifest, tamper: (dir: string) => Promise<unknown> = async () => {}, parts?: string[]) {
   const dir = join(root, manifest.id)

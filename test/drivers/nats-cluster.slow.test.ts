@@ -10,7 +10,7 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
 let servers: NatsServer[]
@@ -75,7 +75,7 @@ it('streams of three replicas are proved on one server, and restored over the li
   }
   const manifest = await takePoint(driver, repository, nextRequest())
   expect(manifest.inventory?.['consumer A/w3']).toMatchObject({ ackFloor: 2, delivered: 2, deliveredUpTo: 10 })
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const scratch = join(dir, 'scratch')
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: scratch })
   expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])

@@ -4,15 +4,15 @@ import { dirname, join } from 'node:path'
 import { connect, nkeys } from 'nats'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
-import { makeCertificate } from '../../scripts/toolbox/certificate.ts'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { createCertificate } from '../../scripts/toolbox/certificate.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type NatsOptions, type NatsServer, startNats } from '../../scripts/toolbox/nats.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
 import { destroyScratch, makeScratch, startScratch } from '../../src/drivers/nats/server.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -70,7 +70,7 @@ describe('credentials', () => {
   })
 
   it('TLS holds to the authority that is named', async () => {
-    const { caFile, certFile, keyFile } = await makeCertificate(dir)
+    const { caFile, certFile, keyFile } = await createCertificate(dir)
     const { port } = await start({ config: `tls { cert_file: ${JSON.stringify(certFile)}, key_file: ${JSON.stringify(keyFile)} }` })
     const url = `tls://127.0.0.1:${port}`
     expect(await preflight([url], { tls: { caFile } })).toBe(IN)
@@ -134,7 +134,7 @@ describe('a scratch server', () => {
 const readme = await readFile('src/drivers/nats/README.md', 'utf8')
 const block = (language: string) => new RegExp(`\`\`\`${language}\n([^]*?)\`\`\``).exec(readme)?.[1] ?? ''
 /** The command of natscli, or its stand-in where it is not installed. */
-const cli = dirname(lookUp('nats') ?? join(import.meta.dirname, '../support/stand-ins/nats-cli/nats'))
+const cli = dirname(lookUpProgram('nats') ?? join(import.meta.dirname, '../support/stand-ins/nats-cli/nats'))
 
 describe('the README of nats', () => {
   let nats: Nats
@@ -208,7 +208,7 @@ describe('the README of nats', () => {
     const driver = await nats.driver()
     const manifest = await takePoint(driver, repository, nextRequest())
     const beside = join(dir, 'beside')
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir: beside })
     try {
       expect((await shell(target.connect ?? '')).stdout).toContain('ORDERS')

@@ -5,11 +5,11 @@ import { AckPolicy } from 'nats'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { openJetStream } from '../../scripts/sources/nats.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { DriverContext, Filling, LiveRestore, RestoreChoice } from '../../src/drivers/driver.ts'
+import type { DriverContext, InPlaceCommitContext, InPlaceRestore, DriverRestoreOptions } from '../../src/drivers/driver.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type Nats, openNats } from '../support/nats.ts'
 
@@ -24,9 +24,9 @@ afterAll(async () => {
   await rm(repository.dir, { recursive: true, force: true })
 })
 
-const filling = (choice: RestoreChoice = {}, context: DriverContext = contextFor()): Filling => ({
+const filling = (choice: DriverRestoreOptions = {}, context: DriverContext = contextFor()): InPlaceCommitContext => ({
   context,
-  source: createSource({ store: repository.store, identityFile: repository.identity.file, signal: context.signal }),
+  source: createArtifactSource({ store: repository.store, identityFile: repository.identity.file, signal: context.signal }),
   dir: join(dir, 'swap'),
   choice,
 })
@@ -37,7 +37,7 @@ it('every kind of stream, bucket and consumer comes back over what was lost as i
   try {
     const config = natsSource.parse({ driver: 'nats', repository: 'hot', ...sample.config })
     const driver = await createDriver(config, { source: 'orders', secret: async () => sample.env['SAMPLE_NATS_TOKEN'] ?? '' })
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const before = await sample.contents()
     const manifest = await takePoint(driver, repository, nextRequest())
     await sample.change()
@@ -58,7 +58,7 @@ it('every kind of stream, bucket and consumer comes back over what was lost as i
 
 describe('over live streams', () => {
   let nats: Nats
-  let live: LiveRestore
+  let live: InPlaceRestore
   let first: Manifest | undefined
   let manifest: Manifest
   const send = async (subject: string, ...texts: string[]) => {
@@ -73,8 +73,8 @@ describe('over live streams', () => {
     for (let seq = state.first_seq; seq <= state.last_seq; seq += 1) all.push((await jsm.streams.getMessage(stream, { seq })).string())
     return all
   }
-  const openLive = async (more: Record<string, unknown> = {}) => (await nats.driver(more)).live as LiveRestore
-  const restore = async (choice: RestoreChoice = {}, over = live) => {
+  const openLive = async (more: Record<string, unknown> = {}) => (await nats.driver(more)).live as InPlaceRestore
+  const restore = async (choice: DriverRestoreOptions = {}, over = live) => {
     const confirm = await over.fingerprint()
     await over.check(manifest, confirm, choice)
     return over.swap(manifest, confirm, undefined, filling(choice))
@@ -249,7 +249,12 @@ describe('over live streams', () => {
   it('deletes nothing where the server refuses the stream for another reason than that it is there', async () => {
     const confirm = await live.fingerprint()
     const answer = manifest.artifacts.find(({ part }) => part === 'A/backup.json')
-    const sink = createSink({ store: repository.store, prefix: 'altered/', attempt: 1, recipients: [repository.identity.recipient] })
+    const sink = createArtifactSink({
+      store: repository.store,
+      prefix: 'altered/',
+      attempt: 1,
+      recipients: [repository.identity.recipient],
+    })
     const altered = await sink.storeBytes({
       part: 'A/backup.json',
       role: 'stream-config',

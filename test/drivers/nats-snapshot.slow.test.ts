@@ -8,11 +8,11 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { AckPolicy, RetentionPolicy } from 'nats'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { StreamConfig } from '../../src/drivers/nats/answers.ts'
-import { addMissing } from '../../src/drivers/nats/consumers.ts'
+import { recreateMissingConsumers } from '../../src/drivers/nats/consumers.ts'
 import { findStream, type JetStream, listConsumers, streamInfo } from '../../src/drivers/nats/jetstream.ts'
 import { loadStream } from '../../src/drivers/nats/load.ts'
-import { MARK } from '../../src/drivers/nats/quiet.ts'
-import { openSnapshot, type Snapshot, type SnapshotOptions } from '../../src/drivers/nats/snapshot.ts'
+import { RESTORE_MARKER_KEY } from '../../src/drivers/nats/quiet.ts'
+import { openSnapshot, type StreamSnapshot, type StreamSnapshotOptions } from '../../src/drivers/nats/snapshot.ts'
 import { run } from '../../src/process/run.ts'
 import { makeIdentity } from '../support/age.ts'
 import { type Nats, openNats } from '../support/nats.ts'
@@ -34,10 +34,10 @@ async function fill(name: string, messages: number, bytes: number, more: Partial
   for (let number = 0; number < messages; number += 1) await nats.js.publish(`${name}.x`, randomBytes(bytes))
 }
 
-const open = async (js: JetStream, name: string, more: Partial<SnapshotOptions> = {}): Promise<Snapshot> =>
+const open = async (js: JetStream, name: string, more: Partial<StreamSnapshotOptions> = {}): Promise<StreamSnapshot> =>
   openSnapshot(js, name, { created: (await streamInfo(js, name)).created, ...more })
 
-async function toFile(name: string, more: Partial<SnapshotOptions> = {}) {
+async function toFile(name: string, more: Partial<StreamSnapshotOptions> = {}) {
   const file = join(dir, name)
   const snapshot = await nats.ask(async (js) => {
     const opened = await open(js, name, more)
@@ -47,14 +47,14 @@ async function toFile(name: string, more: Partial<SnapshotOptions> = {}) {
   return { ...snapshot, file }
 }
 
-const load = (config: StreamConfig, state: Snapshot['state'], file: string) =>
+const load = (config: StreamConfig, state: StreamSnapshot['state'], file: string) =>
   nats.ask((js) => loadStream(js, { config, state, file, signal: new AbortController().signal, onBytes: () => {} }))
 
 const under = (config: StreamConfig, name: string, mark = 'test'): StreamConfig => ({
   ...config,
   name,
   subjects: [`${name}.>`],
-  metadata: { [MARK]: mark },
+  metadata: { [RESTORE_MARKER_KEY]: mark },
 })
 
 describe('a snapshot', () => {
@@ -78,7 +78,7 @@ describe('a snapshot', () => {
 
   it('waits for a reader that pauses for longer than the server does', async () => {
     await fill('PAUSE', 40, 4096)
-    const read = async (more: Partial<SnapshotOptions>) =>
+    const read = async (more: Partial<StreamSnapshotOptions>) =>
       nats.ask(async (js) => {
         const { stream } = await open(js, 'PAUSE', { chunkBytes: 1024, windowBytes: 2048, ...more })
         let bytes = 0
@@ -134,7 +134,7 @@ describe('a snapshot', () => {
 
 describe('a snapshot that is damaged', () => {
   let whole: Buffer
-  let point: Snapshot & { file: string }
+  let point: StreamSnapshot & { file: string }
   beforeAll(async () => {
     await fill('SOUND', 80, 64 * 1024)
     point = await toFile('SOUND')
@@ -218,10 +218,10 @@ describe('consumers that a snapshot left out', () => {
       const recorded = await nats.ask((js) => listConsumers(js, name))
       await jsm.consumers.delete(name, 'lost')
       const { config } = await nats.ask((js) => streamInfo(js, name))
-      expect(await nats.ask((js) => addMissing(js, config, { consumers: recorded }))).toEqual(['lost'])
+      expect(await nats.ask((js) => recreateMissingConsumers(js, config, { consumers: recorded }))).toEqual(['lost'])
       const next = await (await nats.js.consumers.get(name, 'lost')).next({ expires: 60_000 })
       expect(next?.seq).toBe(5)
-      expect(await nats.ask((js) => addMissing(js, config, { consumers: recorded }))).toEqual([])
+      expect(await nats.ask((js) => recreateMissingConsumers(js, config, { consumers: recorded }))).toEqual([])
     },
   )
 })

@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { connect } from 'nats'
 import { openJetStream } from '../../scripts/sources/nats.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
 import { type JetStream, listStreams } from '../../src/drivers/nats/jetstream.ts'
@@ -14,13 +14,13 @@ import { keepStream } from '../support/nats.ts'
 
 const on =
   (question: string, body?: object) =>
-  ({ dir }: Target) =>
+  ({ dir }: RestoredInstance) =>
     withScratch(dir, undefined, async (js) => {
       await js.ask(question, body)
     })
 
 /** What is done to a stream is undone by having it as it was before. */
-function tampering(name: string, stream: string, red: RegExp, change: (target: Target) => Promise<void>): Tampering {
+function tampering(name: string, stream: string, red: RegExp, change: (target: RestoredInstance) => Promise<void>): Tampering {
   let undo = async () => {}
   return {
     name,
@@ -34,7 +34,7 @@ function tampering(name: string, stream: string, red: RegExp, change: (target: T
 }
 
 /** A message in the place of another: same stream, same subject, other bytes. */
-async function alterLast({ dir }: Target): Promise<void> {
+async function alterLast({ dir }: RestoredInstance): Promise<void> {
   await withScratch(dir, undefined, async (js) => {
     const { state } = await js.ask<{ state: { last_seq: number } }>('STREAM.INFO.KV_settings')
     const last = { seq: state.last_seq }
@@ -51,7 +51,7 @@ async function publishInto(js: JetStream, stream: string, subject: string, text:
   await js.ask(`STREAM.UPDATE.${stream}`, config)
 }
 
-async function leaks({ dir, connection }: Target): Promise<string[]> {
+async function leaks({ dir, connection }: RestoredInstance): Promise<string[]> {
   const found: string[] = []
   if (!/^nats:\/\/127\.0\.0\.1:\d+$/.test(connection)) found.push(connection)
   await connect({ servers: connection, reconnect: false }).then(

@@ -2,9 +2,9 @@ import { readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type Cluster, createCluster, postgresCommand } from '../../scripts/toolbox/postgres.ts'
-import { completeConfiguration, PORT, startCommands } from '../../src/cli/offline-start.ts'
-import { makeFolder, postgresUser } from '../../src/drivers/postgres-common/folder.ts'
-import { writeSettings } from '../../src/drivers/postgres-physical/quarantine.ts'
+import { completeConfiguration, PORT, listStartCommands } from '../../src/cli/offline-start.ts'
+import { makePostgresFolder, resolvePostgresUser } from '../../src/drivers/postgres-common/folder.ts'
+import { writeAutoConf } from '../../src/drivers/postgres-physical/quarantine.ts'
 import { run } from '../../src/process/run.ts'
 
 let cluster: Cluster
@@ -24,12 +24,12 @@ afterAll(async () => {
 it('a cluster whose configuration stayed on the source starts by the command that is printed, and is reached by the next one', async () => {
   const { dataDir } = cluster
   const into = join(cluster.dir, 'restored')
-  const user = postgresUser(undefined)
+  const user = resolvePostgresUser(undefined)
   const follow = await completeConfiguration({ dataDir, user })
   expect(follow).toMatchObject({ max_connections: '123' })
-  for (const folder of [into, join(into, 'socket')]) await makeFolder(folder)
-  await writeSettings(dataDir, { ...follow, unix_socket_directories: join(into, 'socket'), listen_addresses: '', port: PORT }, undefined)
-  const [start = '', connect = ''] = (await startCommands({ dataDir, into, user })).filter((line) => !line.startsWith('#'))
+  for (const folder of [into, join(into, 'socket')]) await makePostgresFolder(folder)
+  await writeAutoConf(dataDir, { ...follow, unix_socket_directories: join(into, 'socket'), listen_addresses: '', port: PORT }, undefined)
+  const [start = '', connect = ''] = (await listStartCommands({ dataDir, into, user })).filter((line) => !line.startsWith('#'))
   expect(start).toContain('/usr/lib/postgresql/15/bin/pg_ctl -D')
   try {
     await run({ program: 'bash', args: ['-c', start], cwd: '/' })
@@ -44,6 +44,6 @@ it('a configuration that came with the data directory stays as it is', async () 
   const { dataDir } = cluster
   const file = join(dataDir, 'pg_hba.conf')
   await writeFile(file, 'local all ana peer\n')
-  expect(await completeConfiguration({ dataDir, user: postgresUser(undefined) })).toEqual({})
+  expect(await completeConfiguration({ dataDir, user: resolvePostgresUser(undefined) })).toEqual({})
   expect(await readFile(file, 'utf8')).toBe('local all ana peer\n')
 })

@@ -2,14 +2,14 @@
 import { chmod, readdir, readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
-import { createProofActivities } from '../../activities/proof.ts'
+import { createVerifyActivities } from '../../activities/proof.ts'
 import { createRestoreActivities } from '../../activities/restore.ts'
 import type { Services } from '../../activities/services.ts'
 import type { Catalog } from '../../src/catalog/catalog.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { soundestOf } from '../../src/core/points.ts'
-import type { Manifest, Proof, Reference } from '../../src/core/records.ts'
+import { selectDefaultPoint } from '../../src/core/points.ts'
+import type { Manifest, VerificationRecord, EngineBackupReference } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { catalogOn } from '../support/catalog.ts'
 import { createPhysicalSource, type PhysicalSource, STANZA } from '../support/physical.ts'
@@ -56,7 +56,7 @@ async function play(type: string, id: string, more: object, drive: object): Prom
     repositoryDriver: driver,
     scratchRoot: () => source.root,
   } as unknown as Services
-  const { proveRestore } = createProofActivities(services)
+  const { proveRestore } = createVerifyActivities(services)
   const { restoreAside } = createRestoreActivities(services)
   const real: Fakes = type === 'restore' ? { restoreAside } : { proveRestore }
   return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...failing(real) }), async () => {
@@ -66,11 +66,11 @@ async function play(type: string, id: string, more: object, drive: object): Prom
     return run.result().catch(() => endOf(run.result()))
   })
 }
-const prove = (id: string, depth: Proof['depth'], drive: object = source.driver) => play('verifyRestore', id, { depth }, drive)
+const prove = (id: string, depth: VerificationRecord['depth'], drive: object = source.driver) => play('verifyRestore', id, { depth }, drive)
 const restore = (id: string, choice = {}, drive: object = source.driver) => play('restore', id, { requestedBy: 'ana', ...choice }, drive)
-const newest = async (id: string) => (await catalog.proofsOf('orders', id)).at(-1) as Proof
+const newest = async (id: string) => (await catalog.proofsOf('orders', id)).at(-1) as VerificationRecord
 const failed = async (id: string) => (await newest(id)).assertions.filter(({ ok }) => !ok).map(({ name }) => name)
-const referenceOf = (id: string) => points.get(id)?.reference as Reference
+const referenceOf = (id: string) => points.get(id)?.reference as EngineBackupReference
 const folderOf = (id: string) => join(source.root, 'repo/backup', STANZA, referenceOf(id).label)
 
 /** While `act` runs, the largest file of the backup has other bytes, as a bad disk gives them. */
@@ -170,7 +170,7 @@ describe('a recovery point whose restore failed', () => {
     const archive = join(source.root, 'repo/archive')
     return join(archive, (await readdir(archive, { recursive: true })).find((path) => path.includes(`${wal}-`)) ?? 'none')
   }
-  const chosen = async () => soundestOf(await catalog.listPoints('orders'))?.id
+  const chosen = async () => selectDefaultPoint(await catalog.listPoints('orders'))?.id
   const throwing = (error: HoldfastError) => ({ ...source.driver, restore: () => Promise.reject(error) })
   let verified: string
   beforeAll(async () => {

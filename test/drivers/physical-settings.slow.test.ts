@@ -3,7 +3,7 @@
 import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { postgresCommand, postgresFolder, settingsLines } from '../../scripts/toolbox/postgres.ts'
+import { postgresCommand, createPostgresDir, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { restoreCluster } from '../../src/cli/offline-physical.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/index.ts'
 import { run } from '../../src/process/run.ts'
@@ -35,13 +35,13 @@ test('contents are read, on both sides, without running a function that the owne
 })
 
 test('a cluster that restore --offline lays out works in its own folder, whatever the configuration that came with it says', async () => {
-  const outside = await postgresFolder(join(source.root, 'logs'))
+  const outside = await createPostgresDir(join(source.root, 'logs'))
   const settings = { data_directory: source.cluster.dataDir, logging_collector: 'on', log_directory: outside }
   const file = join(source.cluster.dataDir, 'postgresql.conf')
   const text = await readFile(file, 'utf8')
-  await writeFile(file, `${text}${settingsLines(settings)}`)
+  await writeFile(file, `${text}${formatPostgresSettings(settings)}`)
   const configured = await source.take('configured', 'incremental').finally(() => writeFile(file, text))
-  const into = await postgresFolder(join(source.root, 'laid-out'))
+  const into = await createPostgresDir(join(source.root, 'laid-out'))
   const { next } = await restoreCluster(configured, source.artifacts, { into, settings: {}, ...quiet() })
   const [start = '', connect = ''] = next.filter((line) => !line.startsWith('#'))
   try {

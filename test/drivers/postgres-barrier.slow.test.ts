@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { markBehindBarrier } from '../../src/drivers/postgres-physical/barrier.ts'
+import { createRestorePointWithBarrier } from '../../src/drivers/postgres-physical/barrier.ts'
 import { closeLogicalCases, cluster, openLogicalCases, programsWith, root } from '../support/logical-cases.ts'
 
 beforeAll(() => openLogicalCases())
@@ -16,5 +16,7 @@ it('gives way to a TRUNCATE that queues between its reader and its pg_dump, and 
     until ${psql} 'select 1 from pg_locks where not granted' | grep -q 1; do sleep 0.1; done
   fi`)
   const options = { name: 'mark', binDir, signal: new AbortController().signal, onProgress: () => {} }
-  expect(await markBehindBarrier(cluster.connection(), options)).toMatchObject({ content: { tables: { 'public.stage': { rows: 0 } } } })
+  expect(await createRestorePointWithBarrier(cluster.connection(), options)).toMatchObject({
+    content: { tables: { 'public.stage': { rows: 0 } } },
+  })
 })

@@ -2,13 +2,13 @@
 import { appendFile, copyFile, mkdir, readdir, rename, rm, writeFile } from 'node:fs/promises'
 import { delimiter, dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { openCluster, OS_USER, settingsLines } from '../../scripts/toolbox/postgres.ts'
+import { openCluster, OS_USER, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { restoreFiles } from '../../src/cli/offline-logical.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreTarget, Restored } from '../../src/drivers/driver.ts'
-import { backupOf } from '../../src/drivers/postgres-physical/bases.ts'
+import type { ReplayStopTarget, RestoreOutput } from '../../src/drivers/driver.ts'
+import { getPhysicalBackup } from '../../src/drivers/postgres-physical/bases.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
@@ -16,9 +16,9 @@ import { type BasebackupSource, createBasebackupSource } from '../support/baseba
 import { commandOf } from '../support/format.ts'
 import { withClient } from '../support/session.ts'
 
-type Look<T> = (copy: Restored, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
+type Look<T> = (copy: RestoreOutput, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>
 
-async function inCopy<T>(source: BasebackupSource, manifest: Manifest, to: RestoreTarget | undefined, look: Look<T>): Promise<T> {
+async function inCopy<T>(source: BasebackupSource, manifest: Manifest, to: ReplayStopTarget | undefined, look: Look<T>): Promise<T> {
   const dir = source.scratch()
   try {
     const copy = await source.driver.restore(contextFor(), manifest, source.artifacts, { dir, ...(to && { to }) })
@@ -47,7 +47,7 @@ const proved = (source: BasebackupSource, manifest: Manifest) =>
     }),
   )
 
-describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log', () => {
+describe.skipIf(!lookUpProgram('postgres-17'))('PostgreSQL 17, which summarizes its log', () => {
   let source: BasebackupSource
   let full: Manifest
   let second: Manifest
@@ -143,7 +143,7 @@ describe.skipIf(!lookUp('postgres-17'))('PostgreSQL 17, which summarizes its log
     await rename(join(as.cwd, 'cluster'), server.dataDir)
     await appendFile(
       join(server.dataDir, 'postgresql.conf'),
-      settingsLines({ port: String(port), archive_mode: 'off', unix_socket_directories: '' }),
+      formatPostgresSettings({ port: String(port), archive_mode: 'off', unix_socket_directories: '' }),
     )
     try {
       await server.start()
@@ -209,7 +209,7 @@ describe('a server that was promoted before its log was archived', () => {
   })
 
   it('is restored in place although the archive has lost the first segment of the backup', async () => {
-    await loseFromArchive(backupOf(full).walStart)
+    await loseFromArchive(getPhysicalBackup(full).walStart)
     await source.cluster.query('delete from orders')
     const { live } = source.driver
     if (!live) throw new Error('the source has a place')

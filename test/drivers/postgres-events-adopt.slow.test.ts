@@ -9,7 +9,7 @@ import type { Manifest } from '../../src/core/records.ts'
 import { pgEnvironment } from '../../src/drivers/postgres-common/connect.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
 import { adoptFrom, findIn } from '../support/adopt.ts'
@@ -34,7 +34,7 @@ afterAll(async () => {
 })
 
 const driver = () => createPostgresEvents(eventsConfig({ binDir: CACHED_INITDB_BIN, scratchDir: root }), cluster.connection('nexus'))
-const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 async function dump(folder: string, name: string, args: string[], database = 'nexus'): Promise<void> {
   await mkdir(join(root, folder), { recursive: true })
   const env = pgEnvironment(cluster.connection(database))

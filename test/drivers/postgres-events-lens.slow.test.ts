@@ -3,14 +3,14 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { appendEvents, eventStoreContents, fillEventStore, project, WORLDS } from '../../scripts/sources/event-store.ts'
+import { appendEvents, eventStoreContents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { eventsConfig } from '../support/events.ts'
 import { setTraps, sprungIn } from '../support/traps.ts'
@@ -18,7 +18,7 @@ import { setTraps, sprungIn } from '../support/traps.ts'
 type Mode = 'empty' | 'replace' | 'upsert'
 let cluster: Cluster
 let repository: Repository
-let live: LiveRestore
+let live: InPlaceRestore
 /** Of the store that each test begins with. */
 let original: Manifest
 /** The recovery point that `load` reads. A test may change or replace it. */
@@ -37,7 +37,7 @@ async function load(parts: string[], mode: Mode) {
   return swap(parts, mode)
 }
 async function swap(parts: string[], mode: Mode) {
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   return live.swap(manifest, await live.fingerprint(), undefined, { context: contextFor(), source, dir: tmpdir(), choice: { parts, mode } })
 }
 
@@ -62,7 +62,7 @@ beforeAll(async () => {
   )
   await resetStore()
   const driver = driverOf({ parts: ['database', 'eventlog', 'watermarks', 'lenses'] })
-  live = driver.live as LiveRestore
+  live = driver.live as InPlaceRestore
   original = await takePoint(driver, repository, nextRequest())
 })
 beforeEach(async () => {
@@ -92,7 +92,7 @@ describe('a lens from its part', () => {
     expect(notes).toEqual(['lens_rel is as it was in the backup; rel continues from 30'])
     expect(await run(`select tgenabled as state from pg_trigger where tgname = 'stamp'`)).toEqual([{ state: 'A' }])
     await run('alter table lens_rel.note disable trigger stamp')
-    await project(cluster, 'nexus', ['rel'])
+    await runProjectors(cluster, 'nexus', ['rel'])
     expect(Number((await run('select count(*) as n from lens_rel.note'))[0]?.['n'])).toBe(35)
   })
 
@@ -203,7 +203,7 @@ describe('a lens from its part', () => {
     }
     await load(['lens_emo'], 'replace')
     expect(await mark('emo')).toBe(30)
-    await project(cluster, 'nexus', ['emo'])
+    await runProjectors(cluster, 'nexus', ['emo'])
     expect(Number((await run('select count(*) as n from lens_emo.emo'))[0]?.['n'])).toBe(35)
   })
 })
@@ -220,7 +220,7 @@ it('an event store whose owner put functions, operators and views of their own i
   await load(['lens_rel'], 'upsert')
   const dir = await mkdtemp(join(tmpdir(), 'hfe-'))
   await chmod(dir, 0o755)
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const { target } = await driver.restore(contextFor(), manifest, source, { dir: join(dir, 'copy'), to: { sequence: 20 } })
   expect(await sprungIn(join(dir, 'copy', 'data.log'))).toEqual([])
   await driver.destroy(target)

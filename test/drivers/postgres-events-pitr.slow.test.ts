@@ -3,15 +3,15 @@ import { chmod, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { appendEvents, fillEventStore, project, WORLDS } from '../../scripts/sources/event-store.ts'
+import { appendEvents, fillEventStore, runProjectors, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore, SourceDriver } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
 import { planRecovery } from '../../src/drivers/postgres-physical/window.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { askSql, eventsConfig } from '../support/events.ts'
 
@@ -19,10 +19,10 @@ let cluster: Cluster
 let repository: Repository
 let root: string
 let driver: SourceDriver
-let live: LiveRestore
+let live: InPlaceRestore
 /** Of the store that each test begins with. */
 let manifest: Manifest
-const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const connection = () => cluster.connection('nexus')
 const point = () => takePoint(driver, repository, nextRequest())
 
@@ -52,7 +52,7 @@ beforeAll(async () => {
   }
   const config = eventsConfig({ lenses, binDir: CACHED_INITDB_BIN, parts: ['database', 'globals'] })
   driver = createPostgresEvents(config, connection(), { settleMs: 50 })
-  live = driver.live as LiveRestore
+  live = driver.live as InPlaceRestore
   await resetStore()
   manifest = await point()
 })
@@ -174,7 +174,7 @@ describe('in the place of the live one', () => {
     ])
     await appendEvents(cluster, 'nexus', 1)
     expect(await shape(connection())).toMatchObject({ log: [21, 31] })
-    await project(cluster, 'nexus', ['rel'])
+    await runProjectors(cluster, 'nexus', ['rel'])
     expect(await shape(connection())).toMatchObject({ rel: 21, tags: 42 })
   })
 

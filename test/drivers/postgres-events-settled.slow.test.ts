@@ -6,7 +6,7 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { appendEvents, fillEventStore, WORLDS } from '../../scripts/sources/event-store.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { type Client, connect } from '../support/session.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
@@ -128,7 +128,7 @@ describe('a proof', () => {
       cluster.connection('nexus'),
     )
     const manifest = await takePoint(driver, repository, nextRequest())
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     try {
       const { target } = await driver.restore(contextFor(), manifest, source, { dir })
       const red = failures(await driver.verify(contextFor(), manifest, target, { depth: 'restore', assertions: [] }))

@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { eventStoreContents, fillEventStore } from '../../scripts/sources/event-store.ts'
 import { createCluster } from '../../scripts/toolbox/postgres.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { CACHED_INITDB_BIN } from '../support/postgres-programs.ts'
 import { createPostgresEvents } from '../../src/drivers/postgres-events/index.ts'
@@ -13,7 +13,7 @@ import { lingeringSessions } from '../support/lingering-sessions.ts'
 
 const on =
   (sql: string) =>
-  async ({ connection }: Target) => {
+  async ({ connection }: RestoredInstance) => {
     await askSql(connection, sql)
   }
 

@@ -4,20 +4,20 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
 let cluster: Cluster
 let repository: Repository
 let manifest: Manifest
-let live: LiveRestore
+let live: InPlaceRestore
 const config = logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: POSTGRES_BIN })
 const source = (signal?: AbortSignal) =>
-  createSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
+  createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
 const databases = async () => (await cluster.query('select datname from pg_database order by 1')).map(({ datname }) => String(datname))
 const count = async (database = 'shop') => Number((await cluster.query('select count(*)::int as n from sales.orders', database))[0]?.['n'])
 
@@ -38,7 +38,7 @@ beforeAll(async () => {
   repository = await openRepository()
   await createShop()
   const driver = createPostgresLogical(config, cluster.connection('shop'))
-  live = driver.live as LiveRestore
+  live = driver.live as InPlaceRestore
   manifest = await takePoint(driver, repository, nextRequest())
 })
 afterAll(async () => {

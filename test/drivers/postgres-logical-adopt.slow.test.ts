@@ -4,10 +4,10 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
-import type { Assertion, Manifest } from '../../src/core/records.ts'
+import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
 import { connect, pgEnvironment } from '../support/session.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, openRepository, type Repository } from '../conformance/driver.ts'
 import { adoptFrom, findIn } from '../support/adopt.ts'
@@ -43,7 +43,7 @@ const config = logicalSource.parse({
   binDir: CACHED_INITDB_BIN,
 })
 const driver = () => createPostgresLogical(config, cluster.connection('shop'))
-const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 
 /** As by a script of somebody's own, with nothing of Holdfast. */
 async function dump(name: string, ...args: string[]): Promise<string> {
@@ -56,7 +56,7 @@ const gzip = (file: string) => run({ program: 'gzip', args: [file] })
 
 async function restored<T>(
   manifest: Manifest,
-  look: (ask: (sql: string) => Promise<unknown[]>, red: Assertion[], names: string[]) => Promise<T>,
+  look: (ask: (sql: string) => Promise<unknown[]>, red: VerificationCheck[], names: string[]) => Promise<T>,
 ): Promise<T> {
   const dir = join(root, `copy-${manifest.id}`)
   const on = driver()

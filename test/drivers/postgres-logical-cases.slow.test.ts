@@ -2,17 +2,17 @@ import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { createCluster, POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { connect, withClient } from '../support/session.ts'
-import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore, SourceDriver } from '../../src/drivers/driver.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { runningInstance } from '../../src/drivers/postgres-common/instance.ts'
-import { largeObjectsOf } from '../../src/drivers/postgres-common/large-objects.ts'
+import { findRunningInstance } from '../../src/drivers/postgres-common/instance.ts'
+import { measureLargeObjects } from '../../src/drivers/postgres-common/large-objects.ts'
 import { withReaders } from '../../src/drivers/postgres-common/readers.ts'
-import { runName } from '../../src/drivers/postgres-logical/capture.ts'
+import { buildRunName } from '../../src/drivers/postgres-logical/capture.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { patientEnvironment } from '../../src/drivers/postgres-common/session.ts'
+import { longRunningEnvironment } from '../../src/drivers/postgres-common/session.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
@@ -156,7 +156,7 @@ it('the digest of large objects covers every chunk, whatever their size', async 
      select sum(hashtextextended(oid::text || ':' || at::text || ':' || encode(chunk, 'hex') collate "C", 0))::text as digest from chunks`,
     'objects',
   )
-  expect(await withReaders(cluster.connection('objects'), {}, ({ clients: [client] }) => largeObjectsOf(client))).toEqual({
+  expect(await withReaders(cluster.connection('objects'), {}, ({ clients: [client] }) => measureLargeObjects(client))).toEqual({
     count,
     ...before,
   })
@@ -220,7 +220,7 @@ describe('a dump that fails', () => {
   it('and is tried again ends what the first try left and writes to other keys', async () => {
     const request = nextRequest()
     const left = await connect(cluster.connection('shop'), {
-      applicationName: `holdfast ${runName({ name: '', connection: cluster.connection('shop'), config: configOf({ parts: ['database'] }) }, request.id)} 1`,
+      applicationName: `holdfast ${buildRunName({ name: '', connection: cluster.connection('shop'), config: configOf({ parts: ['database'] }) }, request.id)} 1`,
     })
     const manifest = await takePoint(driverOf({ parts: ['database'] }), repository, { ...request, attempt: 2 })
     await expect(left.query('select 1')).rejects.toThrow()
@@ -310,13 +310,13 @@ describe('a restored instance', () => {
     } = await client.query(`select pg_relation_filepath('sales.orders_note') as file`)
     await client.query('checkpoint')
     await client.end()
-    process.kill((await runningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
-    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to be gone' })
+    process.kill((await findRunningInstance(join(dir, 'data')))?.pid ?? 0, 'SIGKILL')
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to be gone' })
     expect(failures(await prove())).toEqual([])
 
-    const running = await runningInstance(join(dir, 'data'))
+    const running = await findRunningInstance(join(dir, 'data'))
     process.kill(running?.pid ?? 0, 'SIGINT')
-    await until(async () => !(await runningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to stop' })
+    await until(async () => !(await findRunningInstance(join(dir, 'data'))), { timeoutMs: 60_000, what: 'the server to stop' })
     const file = join(dir, 'data', String(index.file))
     const bytes = await readFile(file)
     bytes.copy(bytes, 8192 + 4000, 8192 + 6000, 8192 + 7000)
@@ -379,7 +379,7 @@ it("what the owner of a database puts in the place of functions, operators and v
   expect(await sprungIn(join(dir, 'data.log'))).toEqual([])
   await whole.destroy({ dir })
 
-  const live = whole.live as LiveRestore
+  const live = whole.live as InPlaceRestore
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
   await live.restoreAside(contextFor(), manifest, source())
@@ -387,42 +387,45 @@ it("what the owner of a database puts in the place of functions, operators and v
   expect(await sprungIn(cluster.logFile)).toEqual([])
 })
 
-it.skipIf(!lookUp('postgres-17'))('timeouts that a database sets for its applications end no backup, restore or verification', async () => {
-  const newer = await createCluster({ version: 17, dbname: 'hurried' })
-  onTestFinished(() => newer.destroy())
-  // The function of the index logs the timeouts of each session that builds or analyzes it.
-  const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
-  await newer.query(
-    `create function logged(n int) returns int language plpgsql immutable as $$ begin
+it.skipIf(!lookUpProgram('postgres-17'))(
+  'timeouts that a database sets for its applications end no backup, restore or verification',
+  async () => {
+    const newer = await createCluster({ version: 17, dbname: 'hurried' })
+    onTestFinished(() => newer.destroy())
+    // The function of the index logs the timeouts of each session that builds or analyzes it.
+    const timeouts = `current_setting('transaction_timeout') || ' ' || current_setting('idle_session_timeout')`
+    await newer.query(
+      `create function logged(n int) returns int language plpgsql immutable as $$ begin
        raise log 'timeouts of %: %', substring(upper(current_query()) from 'CREATE INDEX|ANALYZE'), ${timeouts}; return n; end $$;
      create table kept as select 1 as n; create index on kept (logged(n))`,
-    'hurried',
-  )
-  // The startup packet overrides these three, so they never apply.
-  for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
-    await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
-  // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
-  for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
-  const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
-  expect(rows).toEqual([{ timeouts: '0 0' }])
-  const env = await withClient(newer.connection('hurried'), {}, (client) => patientEnvironment(client, newer.connection('hurried')))
-  const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
-  expect(psql.stdout).toBe('0 0\n')
+      'hurried',
+    )
+    // The startup packet overrides these three, so they never apply.
+    for (const name of ['statement', 'idle_in_transaction_session', 'lock'])
+      await newer.query(`alter database hurried set ${name}_timeout = '1ms'`)
+    // These two apply until the first statement of a session resets them. They must not expire, so the test reads their values.
+    for (const name of ['transaction', 'idle_session']) await newer.query(`alter database hurried set ${name}_timeout = '1h'`)
+    const { rows } = await withClient(newer.connection('hurried'), {}, (client) => client.query(`select ${timeouts} as timeouts`))
+    expect(rows).toEqual([{ timeouts: '0 0' }])
+    const env = await withClient(newer.connection('hurried'), {}, (client) => longRunningEnvironment(client, newer.connection('hurried')))
+    const psql = await run({ program: join(newer.binDir, 'psql'), args: ['-XAtc', `select ${timeouts}`], env })
+    expect(psql.stdout).toBe('0 0\n')
 
-  const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
-  const manifest = await takePoint(driver, repository, nextRequest())
-  const dir = join(root, manifest.id)
-  onTestFinished(() => driver.destroy({ dir }))
-  const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
-  const own = [
-    { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
-    { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
-    { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
-  ]
-  expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
-  const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
-  expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
-})
+    const driver = driverOf({ binDir: newer.binDir }, newer.connection('hurried'))
+    const manifest = await takePoint(driver, repository, nextRequest())
+    const dir = join(root, manifest.id)
+    onTestFinished(() => driver.destroy({ dir }))
+    const { target } = await driver.restore(contextFor(), manifest, source(), { dir })
+    const own = [
+      { name: 'slow', sql: 'select pg_sleep(0.1) is not null' },
+      { name: 'timeouts are off', sql: `select ${timeouts} = '0 0'` },
+      { name: 'timeouts are restored', sql: `select 'idle_session_timeout=1h' = any(setconfig) from pg_db_role_setting` },
+    ]
+    expect(failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: own }))).toEqual([])
+    const logged = (await readFile(join(dir, 'data.log'), 'utf8')).match(/(?<=LOG: +timeouts of ).*/g)
+    expect(new Set(logged)).toEqual(new Set(['CREATE INDEX: 0 0', 'ANALYZE: 0 0']))
+  },
+)
 
 it('a preflight check names the views, partitions and foreign keys that need an excluded table', async () => {
   await createDatabase('needy')

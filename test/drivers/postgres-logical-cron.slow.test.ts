@@ -1,13 +1,13 @@
 /** A database with pg_cron, which a server takes only with its library preloaded, and only in one database. */
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { copyTablesBack } from '../../src/copy-back/copy-back.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, driverOf, openLogicalCases, repository, root, roundTrip, source } from '../support/logical-cases.ts'
 
-describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debian package)', () => {
+describe.skipIf(!lookUpProgram('pg_cron.so'))('a database with pg_cron (needs its Debian package)', () => {
   const driver = () => driverOf({}, cluster.connection('jobs'))
   const ask = (sql: string) => cluster.query(sql, 'jobs')
   beforeAll(async () => {
@@ -27,7 +27,7 @@ describe.skipIf(!lookUp('pg_cron.so'))('a database with pg_cron (needs its Debia
   it('is restored in place without the extension; the warning says so, and its steps bring the jobs back', async () => {
     const manifest = await takePoint(driver(), repository, nextRequest())
     await ask('delete from kept')
-    const live = driver().live as LiveRestore
+    const live = driver().live as InPlaceRestore
     await expect(live.check(manifest, '')).rejects.toMatchObject({ next: expect.stringContaining('pg_cron is left out') })
     const { warnings, oid } = await live.restoreAside(contextFor(), manifest, source())
     await live.swap(manifest, await live.fingerprint(), oid)

@@ -4,13 +4,13 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import type { ArtifactSource, LiveRestore } from '../../src/drivers/driver.ts'
-import type { Artifact, Content } from '../../src/core/records.ts'
+import type { ArtifactSource, InPlaceRestore } from '../../src/drivers/driver.ts'
+import type { Artifact, DatabaseContent } from '../../src/core/records.ts'
 import { formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
 import { restoreGlobals } from '../../src/drivers/postgres-logical/globals.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
-import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
-import { runRestore } from '../../src/drivers/postgres-logical/refused.ts'
+import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load-archive.ts'
+import { runPgRestore } from '../../src/drivers/postgres-logical/refused.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -48,7 +48,7 @@ describe('what comes back of a good dump', () => {
     expect(warnings).toEqual([expect.stringContaining('few is NOT VALID, because rows of the source violate it')])
     expect(failures(assertions)).toEqual([])
 
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const { oid } = await live.restoreAside(contextFor(), manifest, source())
     expect((await live.swap(manifest, await live.fingerprint(), oid)).warnings).toEqual(['few of public.small is NOT VALID: rows break it'])
   })
@@ -193,7 +193,7 @@ describe('what comes back of a good dump', () => {
     ])
     expect(failures(assertions)).not.toEqual([])
 
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const restoring = live.restoreAside(contextFor(), manifest, source())
     await expect(restoring).rejects.toMatchObject({ code: 'VERIFY_FAILED', message: expect.stringContaining('no_such_library') })
     expect(await cluster.query('select n from kept', 'older')).toEqual([{ n: 7 }])
@@ -257,7 +257,7 @@ it('a check that differs fails a verification and an equal one passes, also for 
     cluster.user,
     'CREATE TABLE public.t (\n    n integer,\n    CONSTRAINT few CHECK ((n < 5))\n);',
   )
-  const older = { ...manifest, content: { ...(manifest.content as Content), schema: digest(table) } }
+  const older = { ...manifest, content: { ...(manifest.content as DatabaseContent), schema: digest(table) } }
   const dir = join(root, 'checked')
   onTestFinished(() => driver.destroy({ dir }))
   const { target } = await driver.restore(contextFor(), older, source(), { dir })
@@ -280,7 +280,7 @@ it('a script of another version is loaded without the settings and notes that th
     connection: cluster.connection('newer'),
     database: 'newer',
     dir: root,
-  } as ArchiveLoad
+  } as ArchiveLoadOptions
   const loading = async (...lines: string[]) => {
     await writeFile(join(root, 'script'), lines.join('\n'))
     return loadScript(load, join(root, 'script'), contextFor().signal)
@@ -300,7 +300,7 @@ it('a script of another version is loaded without the settings and notes that th
 it('an archive that cannot be read is not tried again', async () => {
   await writeFile(join(root, 'noise'), 'x'.repeat(2000))
   const command = { program: join(POSTGRES_BIN, 'pg_restore'), args: ['--file=-', join(root, 'noise')] }
-  await expect(runRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
+  await expect(runPgRestore(command, contextFor().signal)).rejects.toMatchObject({ code: 'PROCESS_FAILED', retryable: false })
 })
 
 it('a role that only row security keeps out is told that, and no grant that it has already', async () => {

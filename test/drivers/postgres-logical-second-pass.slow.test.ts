@@ -1,12 +1,12 @@
 /** The second pass of a restore brings back what the first one could not, and changes nothing else. */
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { createCluster, POSTGRES_BIN, postgresBin } from '../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
-import type { ArchiveLoad } from '../../src/drivers/postgres-logical/load-archive.ts'
+import type { ArchiveLoadOptions } from '../../src/drivers/postgres-logical/load-archive.ts'
 import { loadScript } from '../../src/drivers/postgres-logical/load-script.ts'
-import { makeAgain } from '../../src/drivers/postgres-logical/second-pass.ts'
+import { retryDefinitions } from '../../src/drivers/postgres-logical/second-pass.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures } from '../conformance/driver.ts'
 import { closeLogicalCases, cluster, createDatabase, driverOf, openLogicalCases, root, roundTrip } from '../support/logical-cases.ts'
@@ -60,7 +60,7 @@ it.each(['database', 'plain'] as const)(
   },
 )
 
-it.skipIf(!lookUp('postgres-18'))('a script goes on after a refused COPY also with a psql that skips its rows', async () => {
+it.skipIf(!lookUpProgram('postgres-18'))('a script goes on after a refused COPY also with a psql that skips its rows', async () => {
   const newer = await createCluster({ dbname: 'traps', version: 18 })
   onTestFinished(() => newer.destroy())
   await newer.query(
@@ -100,7 +100,7 @@ it('the text of a row in a script with INSERT statements is never taken for SQL'
     connection: cluster.connection('loaded'),
     database: 'loaded',
     dir: root,
-  } as ArchiveLoad
+  } as ArchiveLoadOptions
   expect(await loadScript(load, file, contextFor().signal)).toEqual([expect.stringMatching(/^letters_n_fkey is NOT VALID/)])
   const ask = `select to_regclass('was_run') as run, relrowsecurity from pg_class where relname = 'up'`
   expect(await cluster.query(ask, 'loaded')).toEqual([{ run: null, relrowsecurity: true }])
@@ -169,7 +169,7 @@ it.each([
   const session = `from pg_stat_activity where query = '${statement}'`
   onTestFinished(async () => void (await cluster.query(`select pg_terminate_backend(pid) ${session}`)))
   const place = { connection: cluster.connection('traps'), database: 'traps', signal: abort.signal }
-  const outcome = makeAgain(place, [{ statement, error: 'refused' }]).catch((thrown: unknown) => thrown)
+  const outcome = retryDefinitions(place, [{ statement, error: 'refused' }]).catch((thrown: unknown) => thrown)
   await expect.poll(() => cluster.query(`select ${session}`)).toHaveLength(1)
   if (how === 'abort') abort.abort()
   else await cluster.query(`select ${how}(pid) ${session}`)

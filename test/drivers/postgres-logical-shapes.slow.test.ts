@@ -3,12 +3,12 @@ import { type AddressInfo, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { physicalOmissions } from '../../src/drivers/postgres-common/omissions.ts'
-import { openCluster, POSTGRES_BIN, postgresFolder, settingsLines } from '../../scripts/toolbox/postgres.ts'
+import { listPhysicalOmissions } from '../../src/drivers/postgres-common/omissions.ts'
+import { openCluster, POSTGRES_BIN, createPostgresDir, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { LogicalSourceConfig } from '../../src/config/schema.ts'
 import { connect } from '../support/session.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
@@ -87,7 +87,7 @@ describe('every shape of a dump proves equal', () => {
   })
 
   it('in another encoding and a tablespace of its own, of the database postgres too', async () => {
-    const space = await postgresFolder(join(cluster.dir, 'space'))
+    const space = await createPostgresDir(join(cluster.dir, 'space'))
     await cluster.query(`create tablespace apart location '${space}'`)
     await cluster.query(`create database latin template template0 encoding 'LATIN1' lc_collate 'C' lc_ctype 'C' tablespace apart`)
     const files = await readdir(space, { recursive: true })
@@ -126,7 +126,7 @@ describe('every shape of a dump proves equal', () => {
     expect([failures(assertions), rows]).toEqual([[], [{ n: 1, missing: true, a: 7 }]])
     expect(warnings).toEqual([expect.stringContaining('b_a_fkey is NOT VALID'), expect.stringContaining('no statistics')])
 
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const confirm = await live.fingerprint()
     await live.check(manifest, confirm)
     await live.restoreAside(contextFor(), manifest, source())
@@ -176,7 +176,7 @@ describe('every shape of a dump proves equal', () => {
       { cause: 'unsupported', names: ['public.remote'] },
       { cause: 'configured', names: ['role passwords'] },
     ])
-    expect(await physicalOmissions(connection, contextFor().signal)).toMatchObject([
+    expect(await listPhysicalOmissions(connection, contextFor().signal)).toMatchObject([
       { cause: 'unsupported', names: expect.arrayContaining(['omitting.public.cache']) },
     ])
     await cluster.query('drop database omitting with (force)')
@@ -189,10 +189,10 @@ describe('every shape of a dump proves equal', () => {
     const port = await freePort()
     await cluster.basebackupTo(join(dir, 'data'), ['-R'])
     const replica = openCluster({ dir, address: '127.0.0.1', port })
-    await postgresFolder(join(dir, 'socket'), 0o755)
+    await createPostgresDir(join(dir, 'socket'), 0o755)
     await writeFile(
       join(dir, 'data/postgresql.conf'),
-      `${await readFile(join(dir, 'data/postgresql.conf'), 'utf8')}\n${settingsLines({ port: String(port), unix_socket_directories: join(dir, 'socket'), max_standby_streaming_delay: '-1' })}`,
+      `${await readFile(join(dir, 'data/postgresql.conf'), 'utf8')}\n${formatPostgresSettings({ port: String(port), unix_socket_directories: join(dir, 'socket'), max_standby_streaming_delay: '-1' })}`,
     )
     try {
       await replica.start()

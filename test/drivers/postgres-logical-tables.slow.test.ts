@@ -3,9 +3,9 @@ import { copyFile, mkdir, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import type { ArtifactSource } from '../../src/drivers/driver.ts'
-import { storedPieces } from '../../src/drivers/postgres-logical/pieces.ts'
+import { findReusablePieces } from '../../src/drivers/postgres-logical/pieces.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -20,7 +20,7 @@ import {
   source,
 } from '../support/logical-cases.ts'
 import { run } from '../../src/process/run.ts'
-import { readAll } from '../../src/storage/store.ts'
+import { readObject } from '../../src/storage/store.ts'
 import { commandOf } from '../support/format.ts'
 import { connect } from '../support/session.ts'
 
@@ -41,7 +41,7 @@ beforeAll(async () => {
      select lo_from_bytea(4713, convert_to(repeat('in two objects', 20000), 'utf8'))`,
     'shop',
   )
-  base = await takePoint(driver(), repository, { ...nextRequest(), id: pointId(new Date(), 'manual') })
+  base = await takePoint(driver(), repository, { ...nextRequest(), id: formatPointId(new Date(), 'manual') })
 })
 afterAll(closeLogicalCases)
 
@@ -110,18 +110,21 @@ describe('a dump in pieces', () => {
       'select (select count(*)::int from notes) as notes, (select count(*)::int from remarks) as remarks',
     )
     expect(rows).toEqual([{ notes: 8000, remarks: 101 }])
-    expect([storedPieces(next, new Date()).size > 0, storedPieces(next, new Date(Date.now() + 8 * 86_400_000)).size]).toEqual([true, 0])
+    expect([findReusablePieces(next, new Date()).size > 0, findReusablePieces(next, new Date(Date.now() + 8 * 86_400_000)).size]).toEqual([
+      true,
+      0,
+    ])
   })
 
   it('is put together by stock tools alone, with what it shares', async () => {
-    const request = { ...nextRequest(), id: pointId(new Date(), 'full'), base }
+    const request = { ...nextRequest(), id: formatPointId(new Date(), 'full'), base }
     const manifest = await takePoint(driver(), repository, request)
     const dir = join(root, 'by-hand')
     const cwd = join(dir, manifest.id)
     for (const { key } of manifest.artifacts) {
       const file = join(dir, key.replace('holdfast/v1/orders/', ''))
       await mkdir(dirname(file), { recursive: true })
-      await writeFile(file, await readAll(repository.store, key))
+      await writeFile(file, await readObject(repository.store, key))
     }
     await writeFile(join(cwd, 'manifest.json'), JSON.stringify(manifest))
     await copyFile(repository.identity.file, join(cwd, 'identity.txt'))

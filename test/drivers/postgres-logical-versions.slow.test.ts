@@ -2,22 +2,22 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it, onTestFinished, vi } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import {
   type Cluster,
   createCluster,
   POSTGRES_BIN,
   type PostgresVersion,
   postgresBin,
-  postgresFolder,
-  reachableFolder,
+  createPostgresDir,
+  createAccessibleTempDir,
 } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource } from '../../src/config/schema.ts'
-import type { Assertion, Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { minorOf } from '../../src/drivers/postgres-common/programs.ts'
+import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { parseMinorVersion } from '../../src/drivers/postgres-common/programs.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { FEW_ORDERS, fillShop } from '../support/shop.ts'
 
@@ -27,7 +27,7 @@ let root: string
 let older: Cluster
 beforeAll(async () => {
   repository = await openRepository()
-  root = await reachableFolder('holdfast-versions-')
+  root = await createAccessibleTempDir('holdfast-versions-')
   older = await createShop()
 })
 afterAll(async () => {
@@ -47,10 +47,10 @@ const driverOf = (binDir: string | undefined, cluster: Cluster) =>
     cluster.connection('shop'),
   )
 
-async function proved(driver: ReturnType<typeof driverOf>, manifest: Manifest): Promise<Assertion[]> {
+async function proved(driver: ReturnType<typeof driverOf>, manifest: Manifest): Promise<VerificationCheck[]> {
   const dir = join(root, manifest.id)
   try {
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, source, { dir })
     return await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
   } finally {
@@ -62,7 +62,7 @@ async function proved(driver: ReturnType<typeof driverOf>, manifest: Manifest): 
 async function expectRoundTrip(driver: ReturnType<typeof driverOf>): Promise<number> {
   const { findings, versions } = await driver.preflight(contextFor())
   // The programs of this machine may have the update too.
-  const isBehind = minorOf(versions['pg_dump'] ?? '') < minorOf(versions['postgresql'] ?? '')
+  const isBehind = parseMinorVersion(versions['pg_dump'] ?? '') < parseMinorVersion(versions['postgresql'] ?? '')
   expect(findings.filter(({ name }) => name === 'minor release')).toMatchObject(
     isBehind ? [{ ok: false, required: false, next: expect.stringContaining('--only-upgrade postgresql-client-15') }] : [],
   )
@@ -80,13 +80,13 @@ for (const { version, what } of [
   { version: '15-security', what: 'is a minor release ahead of the programs' },
   { version: 18, what: 'is PostgreSQL 18' },
 ] as const)
-  it.skipIf(!lookUp(`postgres-${version}`))(`a server that ${what} is backed up, and its restored copy proves equal`, async () => {
+  it.skipIf(!lookUpProgram(`postgres-${version}`))(`a server that ${what} is backed up, and its restored copy proves equal`, async () => {
     const cluster = await createShop(version)
     onTestFinished(() => cluster.destroy())
     await expectRoundTrip(driverOf(version === 18 ? cluster.binDir : POSTGRES_BIN, cluster))
   })
 
-it.skipIf(!lookUp('postgres-17'))(
+it.skipIf(!lookUpProgram('postgres-17'))(
   'nobody names the programs: each server is backed up and verified with those of its version',
   async () => {
     vi.stubEnv('PATH', `${postgresBin(17)}:${process.env['PATH']}`)
@@ -100,15 +100,15 @@ it.skipIf(!lookUp('postgres-17'))(
 
 /** Backs the database up and puts what was backed up in its place. */
 async function takeAndReplace(driver: ReturnType<typeof driverOf>): Promise<void> {
-  const live = driver.live as LiveRestore
+  const live = driver.live as InPlaceRestore
   const manifest = await takePoint(driver, repository, nextRequest())
   const confirm = await live.fingerprint()
   await live.check(manifest, confirm)
-  await live.restoreAside(contextFor(), manifest, createSource({ store: repository.store, identityFile: repository.identity.file }))
+  await live.restoreAside(contextFor(), manifest, createArtifactSource({ store: repository.store, identityFile: repository.identity.file }))
   await live.swap(manifest, confirm)
 }
 
-it.skipIf(!lookUp('postgres-17'))(
+it.skipIf(!lookUpProgram('postgres-17'))(
   'a restore in place leaves the row of pg_database as it was, and tables in their tablespaces',
   async () => {
     const cluster = await createCluster({ version: 17, initdb: ['--locale-provider=icu', '--icu-locale=de'] })
@@ -121,7 +121,7 @@ it.skipIf(!lookUp('postgres-17'))(
     try {
       await cluster.query('create role clerk')
       for (const name of ['apart', 'far']) {
-        const space = await postgresFolder(join(cluster.dir, name))
+        const space = await createPostgresDir(join(cluster.dir, name))
         await cluster.query(`create tablespace ${name} location '${space}'`)
       }
       for (const provider of ['libc', "builtin builtin_locale 'C.UTF-8'", "icu icu_locale 'de-u-co-phonebk' icu_rules '&a < g'"]) {
@@ -144,7 +144,7 @@ it.skipIf(!lookUp('postgres-17'))(
   },
 )
 
-it.skipIf(!lookUp('postgres-18'))(
+it.skipIf(!lookUpProgram('postgres-18'))(
   'a point of PostgreSQL 15 that is restored on 18 proves equal, but for how definitions are printed',
   async () => {
     const manifest = await takePoint(driverOf(POSTGRES_BIN, older), repository, nextRequest())
@@ -154,7 +154,7 @@ it.skipIf(!lookUp('postgres-18'))(
   },
 )
 
-it.skipIf(!lookUp('postgres-18'))('an older server takes back what newer programs have dumped, in place too', async () => {
+it.skipIf(!lookUpProgram('postgres-18'))('an older server takes back what newer programs have dumped, in place too', async () => {
   await takeAndReplace(driverOf(postgresBin(18), older))
   expect(await older.query('select count(*)::int as n from sales.orders', 'shop')).toEqual([{ n: FEW_ORDERS }])
 })

@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { connect } from '../support/session.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { createPostgresLogical } from '../../src/drivers/postgres-logical/index.ts'
@@ -26,7 +26,7 @@ async function ask(connection: string, sql: string): Promise<Record<string, unkn
 
 const on =
   (sql: string) =>
-  async ({ connection }: Target) => {
+  async ({ connection }: RestoredInstance) => {
     await ask(connection, sql)
   }
 

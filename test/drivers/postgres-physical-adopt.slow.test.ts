@@ -1,15 +1,15 @@
 /** Backups that pgbackrest took by itself become points of a stanza: referenced where they are, proved, built upon, expired. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { createAdoptActivities } from '../../activities/adopt.ts'
+import { createImportActivities } from '../../activities/adopt.ts'
 import { createBackupActivities } from '../../activities/backup.ts'
-import { createProofActivities } from '../../activities/proof.ts'
+import { createVerifyActivities } from '../../activities/proof.ts'
 import type { Services } from '../../activities/services.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
 import type { Catalog } from '../../src/catalog/catalog.ts'
-import type { AdoptResult, VerificationResult } from '../../src/contract/results.ts'
+import type { ImportResult, VerificationResult } from '../../src/contract/results.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
 import { run } from '../../src/process/run.ts'
-import type { Ended } from '../../src/contract/messages.ts'
+import type { RunCompletion } from '../../src/contract/messages.ts'
 import { catalogOn } from '../support/catalog.ts'
 import { createPhysicalSource, inCopy, type PhysicalSource, quiet, STANZA } from '../support/physical.ts'
 import { endOf, sourceFakes } from '../support/workflows/source.ts'
@@ -62,8 +62,8 @@ async function play<T>(type: string, input: object): Promise<T> {
   const fakes = {
     ...sourceFakes(),
     ...createBackupActivities(services),
-    ...createAdoptActivities(services),
-    ...createProofActivities(services),
+    ...createImportActivities(services),
+    ...createVerifyActivities(services),
     resolveSource: async () => ({ driver: 'postgres-physical' }),
     windowOf: async () => ({}),
   }
@@ -73,7 +73,7 @@ async function play<T>(type: string, input: object): Promise<T> {
     return (await started.result().catch(() => endOf(started.result()))) as T
   })
 }
-const adopt = (more: object = {}) => play<AdoptResult & Ended>('adopt', { requestedBy: 'ana', ...more })
+const adopt = (more: object = {}) => play<ImportResult & RunCompletion>('adopt', { requestedBy: 'ana', ...more })
 const manifestOf = async (id = '') => (await catalog.readManifest('orders', id)).manifest
 
 test('a dry run lists them and makes none', async () => {

@@ -3,12 +3,12 @@ import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/p
 import { basename, dirname, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { createCluster, postgresFolder } from '../../scripts/toolbox/postgres.ts'
+import { createCluster, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { Filling, LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceCommitContext, InPlaceRestore } from '../../src/drivers/driver.ts'
 import { withClient } from '../support/session.ts'
 import { createPostgresPhysical } from '../../src/drivers/postgres-physical/index.ts'
-import { placeOf } from '../../src/drivers/postgres-physical/live-place.ts'
+import { describeLiveCluster } from '../../src/drivers/postgres-physical/live-place.ts'
 import { startServer } from '../../src/drivers/postgres-physical/live-start.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -17,7 +17,7 @@ import { callService, pgService } from '../support/pg-service.ts'
 
 let source: PhysicalSource
 let manifest: Manifest
-let live: LiveRestore
+let live: InPlaceRestore
 let dataDir: string
 let systemId: string
 const ID = '20260101_000000_full'
@@ -26,8 +26,8 @@ const notes = async () => (await source.cluster.query('select note from orders o
 const timeline = async () => (await source.cluster.query(`select substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) as tli`))[0]?.['tli']
 const beside = async () =>
   (await readdir(dirname(dataDir))).filter((name) => name.startsWith('data') && !/^data(\.log)?$/.test(name)).sort()
-const liveOf = (config: object): LiveRestore =>
-  createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).live as LiveRestore
+const liveOf = (config: object): InPlaceRestore =>
+  createPostgresPhysical({ ...source.config, ...config }, source.cluster.connection()).live as InPlaceRestore
 const service = () => source.config.service as { stop: string[]; start: string[] }
 const mismatchWith = (fingerprint: string) => ({
   code: 'CONFIRM_MISMATCH',
@@ -36,7 +36,7 @@ const mismatchWith = (fingerprint: string) => ({
 })
 
 /** Runs a swap whose server does not come up. The clock moves ten seconds with each look, because the driver waits thirty for a server. */
-async function withFastClock<T>(choice: object, swap: (filling: Filling) => Promise<T>): Promise<T> {
+async function withFastClock<T>(choice: object, swap: (filling: InPlaceCommitContext) => Promise<T>): Promise<T> {
   const onProgress = ({ phase }: { phase: string }) => void (phase === 'recovery' && vi.advanceTimersByTime(10_000))
   vi.useFakeTimers({ toFake: ['Date'] })
   return swap({ ...filling(choice), context: { ...quiet(), onProgress } }).finally(() => vi.useRealTimers())
@@ -45,7 +45,7 @@ async function withFastClock<T>(choice: object, swap: (filling: Filling) => Prom
 beforeAll(async () => {
   source = await createPhysicalSource({ live: true })
   dataDir = source.cluster.dataDir
-  live = source.driver.live as LiveRestore
+  live = source.driver.live as InPlaceRestore
   await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
   await source.cluster.query(`create subscription follows connection 'host=/nowhere' publication p with (connect = false)`)
   manifest = await source.take(ID, 'full')
@@ -109,7 +109,7 @@ describe('a restore over a live cluster', () => {
   })
 
   it('has what was in a tablespace that the log creates, and the files of the replaced cluster stay as they are', async () => {
-    const space = await postgresFolder(join(source.root, 'space'))
+    const space = await createPostgresDir(join(source.root, 'space'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     await source.cluster.query(`create table far tablespace apart as select generate_series(1, 1000) as n`)
     await source.driver.switchWal()
@@ -131,7 +131,7 @@ describe('a restore over a live cluster', () => {
   })
 
   it('of a backup with tablespaces is refused before anything is read', async () => {
-    const space = await postgresFolder(join(source.root, 'another'))
+    const space = await createPostgresDir(join(source.root, 'another'))
     await source.cluster.query(`create tablespace apart location '${space}'`)
     const spaced = await source
       .take('20260102_000000_incremental', 'incremental')
@@ -199,7 +199,7 @@ describe('a restore over a live cluster', () => {
   })
 
   it('whose own login does not work on what was restored says so, and what takes writes by now stays', async () => {
-    const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).live as LiveRestore
+    const blind = createPostgresPhysical(source.config, source.cluster.connection('gone')).live as InPlaceRestore
     const { oid } = await live.restoreAside(quiet(), manifest, source.artifacts)
     const done = await blind.swap(manifest, await blind.fingerprint(), oid, filling())
     expect(done.warnings?.join()).toContain('database "gone" does not exist')
@@ -209,7 +209,7 @@ describe('a restore over a live cluster', () => {
 
   it('is not over because a server elsewhere answers, of the same system and promoted', async () => {
     const folder = join(source.root, 'elsewhere')
-    const socket = await postgresFolder(join(folder, 'socket'), 0o755)
+    const socket = await createPostgresDir(join(folder, 'socket'), 0o755)
     await callService(service().stop)
     await run({ program: 'cp', args: ['--archive', dataDir, join(folder, 'data')] })
     const port = await freePort()
@@ -219,14 +219,14 @@ describe('a restore over a live cluster', () => {
       const connection = `host=127.0.0.1 port=${port} user=postgres dbname=postgres`
       const signal = join(dataDir, 'recovery.signal')
       await writeFile(signal, '')
-      const down = placeOf({ ...source.config, service: { ...service(), start: ['true'] } }, 'db1', connection)
+      const down = describeLiveCluster({ ...source.config, service: { ...service(), start: ['true'] } }, 'db1', connection)
       const ended = new AbortController()
       let looks = 0
       const onProgress = () => void (++looks > 3 && ended.abort())
       await expect(startServer(down, systemId, { signal: ended.signal, onProgress })).rejects.toMatchObject({ code: 'CANCELLED' })
       await rm(signal)
       await withClient(connection, {}, (client) => client.query('checkpoint'))
-      const up = await startServer(placeOf(source.config, 'db1', connection), systemId, quiet())
+      const up = await startServer(describeLiveCluster(source.config, 'db1', connection), systemId, quiet())
       expect(up).toEqual({ unseen: 'another server answers at its address' })
     } finally {
       await callService(elsewhere.stop)

@@ -2,12 +2,12 @@
 import { mkdir, readdir, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { begin } from '../../src/drivers/postgres-physical/live-note.ts'
-import { fingerprintOf, type LivePlace } from '../../src/drivers/postgres-physical/live-place.ts'
-import { exchange, putBack } from '../../src/drivers/postgres-physical/live-swap.ts'
+import { writeSwapJournal } from '../../src/drivers/postgres-physical/live-note.ts'
+import { readClusterFingerprint, type LiveCluster } from '../../src/drivers/postgres-physical/live-place.ts'
+import { swapDataDirectory, rollBackSwap } from '../../src/drivers/postgres-physical/live-swap.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { until } from '../../src/process/wait.ts'
@@ -20,7 +20,7 @@ let dataDir: string
 let kept: string
 let copy: string
 let made: string
-let place: LivePlace
+let place: LiveCluster
 
 /** A cluster to whoever asks for its control file. */
 async function cluster(dir: string, name: string, files: string[] = []): Promise<void> {
@@ -38,7 +38,7 @@ const called = async () => (await readFile(join(root, 'called'), 'utf8').catch((
 const underWay = async () => (await readdir(root)).some((name) => name.endsWith('restore-under-way'))
 
 beforeEach(async () => {
-  root = await reachableFolder('holdfast-swap-')
+  root = await createAccessibleTempDir('holdfast-swap-')
   dataDir = join(root, 'data')
   kept = `${dataDir}.before-p`
   copy = join(root, 'data.p-1234', 'data')
@@ -52,11 +52,11 @@ afterEach(() => rm(root, { recursive: true, force: true }))
 describe('between the two renames', () => {
   beforeEach(async () => {
     await cluster(kept, 'old')
-    await begin(dataDir, { made, kept })
+    await writeSwapJournal(dataDir, { made, kept })
   })
 
   it('the cluster set aside is the one that is confirmed, so that the same command goes on', async () => {
-    expect(await fingerprintOf(place)).toBe(`db1:${dataDir}:7`)
+    expect(await readClusterFingerprint(place)).toBe(`db1:${dataDir}:7`)
   })
 
   it('a server that something started on the old one is found: that is back in its place, and it is said', async () => {
@@ -64,7 +64,7 @@ describe('between the two renames', () => {
     try {
       const works = async () => (await processesIn(kept)).some(({ name }) => name === 'sleep')
       await until(works, { timeoutMs: 60_000, what: 'the process to work there' })
-      await expect(exchange(place, manifest, { made, ...yes }, quiet())).rejects.toMatchObject({
+      await expect(swapDataDirectory(place, manifest, { made, ...yes }, quiet())).rejects.toMatchObject({
         code: 'SOURCE_LOCKED',
         retryable: false,
         message: expect.stringContaining(`${dataDir}: sleep (pid ${server.pid}) was started on it`),
@@ -84,22 +84,22 @@ describe('a try that was frozen and thaws', () => {
 
   it('and was given up stops no server, and renames nothing', async () => {
     const stillWanted = () => Promise.reject(new HoldfastError('CANCELLED', 'try 1 of swapIn was given up'))
-    const attempt = exchange({ ...place, service: service('true') }, manifest, { made, ...yes, stillWanted }, quiet())
+    const attempt = swapDataDirectory({ ...place, service: service('true') }, manifest, { made, ...yes, stillWanted }, quiet())
     await expect(attempt).rejects.toMatchObject({ code: 'CANCELLED' })
     expect(await called()).toEqual([])
     expect(await nameIn(dataDir)).toBe('old')
   })
 
   it('while another swapped it in goes on from there', async () => {
-    const stillWanted = async () => void (await exchange(place, manifest, { made, ...yes }, quiet()))
-    expect(await exchange(place, manifest, { made, ...yes, stillWanted }, quiet())).toEqual({ kept })
+    const stillWanted = async () => void (await swapDataDirectory(place, manifest, { made, ...yes }, quiet()))
+    expect(await swapDataDirectory(place, manifest, { made, ...yes, stillWanted }, quiet())).toEqual({ kept })
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
   })
 
   it('while another put the old one back leaves that where it is', async () => {
-    await exchange(place, manifest, { made, ...yes }, quiet())
-    await putBack({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, quiet())
+    await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
+    await rollBackSwap({ ...place, service: service(`mv ${dataDir} ${copy}; mv ${kept} ${dataDir}; rm -r ${root}/data.p-*`) }, quiet())
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop'])
   })
@@ -108,11 +108,11 @@ describe('a try that was frozen and thaws', () => {
 describe('the undo', () => {
   beforeEach(async () => {
     await cluster(dataDir, 'old')
-    await exchange(place, manifest, { made, ...yes }, quiet())
+    await swapDataDirectory(place, manifest, { made, ...yes }, quiet())
   })
 
   it('puts the old one back while the new one has not ended its recovery', async () => {
-    await putBack({ ...place, service: service('true') }, quiet())
+    await rollBackSwap({ ...place, service: service('true') }, quiet())
     expect(await nameIn(dataDir)).toBe('old')
     expect(await called()).toEqual(['stop', 'start'])
     expect(await underWay()).toBe(false)
@@ -120,7 +120,7 @@ describe('the undo', () => {
 
   it('leaves the new one that has, whatever its server answers: it may have taken writes', async () => {
     await rm(join(dataDir, 'recovery.signal'))
-    await putBack({ ...place, service: service('true') }, quiet())
+    await rollBackSwap({ ...place, service: service('true') }, quiet())
     expect(await nameIn(dataDir)).toBe('new')
     expect(await nameIn(kept)).toBe('old')
     expect(await called()).toEqual([])
@@ -128,7 +128,7 @@ describe('the undo', () => {
   })
 
   it('leaves it and starts it again where it ended its recovery until it was stopped', async () => {
-    await putBack({ ...place, service: service(`rm ${dataDir}/recovery.signal`) }, quiet())
+    await rollBackSwap({ ...place, service: service(`rm ${dataDir}/recovery.signal`) }, quiet())
     expect(await nameIn(dataDir)).toBe('new')
     expect(await called()).toEqual(['stop', 'start'])
     expect((await readdir(root)).filter((name) => name.startsWith('data')).sort()).toEqual(['data', basename(kept), 'data.p-1234'])

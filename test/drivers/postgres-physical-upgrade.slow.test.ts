@@ -2,11 +2,18 @@
 import { mkdir, realpath, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { archiveCommand, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
-import { type Cluster, createCluster, OS_USER, postgresBin, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import {
+  type Cluster,
+  createCluster,
+  OS_USER,
+  postgresBin,
+  createPostgresDir,
+  createAccessibleTempDir,
+} from '../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -32,7 +39,7 @@ async function upgrade(old: Cluster): Promise<Cluster> {
   await writePgbackrestConfig({ dir: join(source.root, 'backrest-17'), stanza: STANZA, pg, repo })
   await old.stop()
   const folders = ['-b', old.binDir, '-B', cluster.binDir, '-d', old.dataDir, '-D', cluster.dataDir]
-  const cwd = await postgresFolder(join(source.root, 'upgrade'))
+  const cwd = await createPostgresDir(join(source.root, 'upgrade'))
   await run({ program: join(cluster.binDir, 'pg_upgrade'), args: [...folders, '-U', 'postgres', '--no-sync'], cwd, user: OS_USER })
   const stanza = [`--config=${backrest}`, `--stanza=${STANZA}`, '--no-online', 'stanza-upgrade']
   await run({ program: findProgram('pgbackrest'), args: stanza, cwd: '/', user: OS_USER })
@@ -45,58 +52,62 @@ async function upgrade(old: Cluster): Promise<Cluster> {
 
 const known = (manifest: Manifest, postgresql: string): Manifest => ({ ...manifest, versions: { postgresql } })
 
-describe.skipIf(!lookUp('postgres-17') || !lookUp('pgbackrest-newest'))('after an upgrade of PostgreSQL', { timeout: 240_000 }, () => {
-  beforeAll(async () => {
-    programs = await reachableFolder('holdfast-upgrade-')
-    await mkdir(join(programs, 'bin'))
-    // The one of Debian 12 does not know PostgreSQL 17. PostgreSQL's user cannot follow a link in root's folder.
-    await symlink(await realpath(findProgram('pgbackrest-newest')), join(programs, 'bin', 'pgbackrest'))
-    process.env['PATH'] = [join(programs, 'bin'), postgresBin(17), path].join(':')
-    source = await createPhysicalSource({ keepTemplates: true })
-    await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
-    before = known(await source.take('20260101_000000_full', 'full'), '15.1')
-    // Times of backups are whole seconds.
-    const taken = Date.parse(before.completedAt)
-    await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, what: 'a moment that is surely after the backup' })
-    await source.cluster.query(`insert into orders values ('kept')`)
-    moment = new Date(Date.now() + 1).toISOString()
-    await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, what: 'the moment to be over' })
-    await source.cluster.query(`insert into orders values ('too late')`)
-    await source.driver.switchWal()
-    upgraded = await upgrade(source.cluster)
-    after = known(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
-  })
-  afterAll(async () => {
-    await upgraded?.destroy()
-    await source?.destroy()
-    process.env['PATH'] = path
-    if (programs) await rm(programs, { recursive: true })
-  })
-
-  it('a recovery point from before it is verified with the programs of its version', async () => {
-    await inCopy(source, before, { driver }, async ({ target }, rows) => {
-      expect(await rows('show server_version_num')).toEqual([{ server_version_num: expect.stringMatching(/^15/) }])
-      const assertions = await driver.verify(quiet(), before, target, { depth: 'full', assertions: [] })
-      expect(assertions.filter(({ ok }) => !ok)).toEqual([])
-      expect(assertions.map(({ name }) => name)).toContain('table public.orders')
+describe.skipIf(!lookUpProgram('postgres-17') || !lookUpProgram('pgbackrest-newest'))(
+  'after an upgrade of PostgreSQL',
+  { timeout: 240_000 },
+  () => {
+    beforeAll(async () => {
+      programs = await createAccessibleTempDir('holdfast-upgrade-')
+      await mkdir(join(programs, 'bin'))
+      // The one of Debian 12 does not know PostgreSQL 17. PostgreSQL's user cannot follow a link in root's folder.
+      await symlink(await realpath(findProgram('pgbackrest-newest')), join(programs, 'bin', 'pgbackrest'))
+      process.env['PATH'] = [join(programs, 'bin'), postgresBin(17), path].join(':')
+      source = await createPhysicalSource({ keepTemplates: true })
+      await source.cluster.query(`create table orders (note text primary key); insert into orders values ('before')`)
+      before = known(await source.take('20260101_000000_full', 'full'), '15.1')
+      // Times of backups are whole seconds.
+      const taken = Date.parse(before.completedAt)
+      await until(() => Date.now() > taken + 2000, { timeoutMs: 60_000, what: 'a moment that is surely after the backup' })
+      await source.cluster.query(`insert into orders values ('kept')`)
+      moment = new Date(Date.now() + 1).toISOString()
+      await until(() => Date.now() > Date.parse(moment), { timeoutMs: 60_000, what: 'the moment to be over' })
+      await source.cluster.query(`insert into orders values ('too late')`)
+      await source.driver.switchWal()
+      upgraded = await upgrade(source.cluster)
+      after = known(await source.take('20260102_000000_full', 'full', { driver }), '17.1')
     })
-  })
-
-  it('a moment from before it can still be recovered to', async () => {
-    const { windows } = await driver.window()
-    expect(windows.map(({ from }) => from.label)).toEqual([before.reference?.label, after.reference?.label])
-    const to = { time: moment }
-    expect(await driver.plan(to, [before, after])).toMatchObject({ label: before.reference?.label })
-    await inCopy(source, before, { driver, to }, async (_, rows) => {
-      expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
+    afterAll(async () => {
+      await upgraded?.destroy()
+      await source?.destroy()
+      process.env['PATH'] = path
+      if (programs) await rm(programs, { recursive: true })
     })
-    expect(await driver.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
-  })
 
-  it('a restore of the old version in the place of the new one is refused before anything is read', async () => {
-    const service = { stop: ['true'], start: ['true'] }
-    const config = { ...source.config, dataDir: upgraded.dataDir, service }
-    const live = createPostgresPhysical(config, upgraded.connection()).live as LiveRestore
-    await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
-  })
-})
+    it('a recovery point from before it is verified with the programs of its version', async () => {
+      await inCopy(source, before, { driver }, async ({ target }, rows) => {
+        expect(await rows('show server_version_num')).toEqual([{ server_version_num: expect.stringMatching(/^15/) }])
+        const assertions = await driver.verify(quiet(), before, target, { depth: 'full', assertions: [] })
+        expect(assertions.filter(({ ok }) => !ok)).toEqual([])
+        expect(assertions.map(({ name }) => name)).toContain('table public.orders')
+      })
+    })
+
+    it('a moment from before it can still be recovered to', async () => {
+      const { windows } = await driver.window()
+      expect(windows.map(({ from }) => from.label)).toEqual([before.reference?.label, after.reference?.label])
+      const to = { time: moment }
+      expect(await driver.plan(to, [before, after])).toMatchObject({ label: before.reference?.label })
+      await inCopy(source, before, { driver, to }, async (_, rows) => {
+        expect(await rows('select note from orders order by 1')).toEqual([{ note: 'before' }, { note: 'kept' }])
+      })
+      expect(await driver.plan({ latest: true }, [before, after])).toMatchObject({ label: after.reference?.label })
+    })
+
+    it('a restore of the old version in the place of the new one is refused before anything is read', async () => {
+      const service = { stop: ['true'], start: ['true'] }
+      const config = { ...source.config, dataDir: upgraded.dataDir, service }
+      const live = createPostgresPhysical(config, upgraded.connection()).live as InPlaceRestore
+      await expect(live.check(before, await live.fingerprint())).rejects.toMatchObject({ code: 'VERSION_UNFIT', object: upgraded.dataDir })
+    })
+  },
+)

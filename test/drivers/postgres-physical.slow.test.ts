@@ -6,8 +6,8 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { connect } from '../support/session.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreTarget } from '../../src/drivers/driver.ts'
-import { postgresFolder } from '../../scripts/toolbox/postgres.ts'
+import type { ReplayStopTarget } from '../../src/drivers/driver.ts'
+import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -298,7 +298,7 @@ describe('point in time', () => {
     await source.driver.switchWal()
   })
 
-  const recovered = async (to: RestoreTarget, base = 'loaded') =>
+  const recovered = async (to: ReplayStopTarget, base = 'loaded') =>
     inCopy(source, points.get(base) as Manifest, { to, promote: true }, async ({ stoppedAt }, rows) => ({
       stoppedAt,
       count: Number((await rows('select count(*) as n from orders'))[0]?.n),
@@ -360,8 +360,8 @@ describe('point in time', () => {
   })
 
   test('a tablespace that was made after the backup is in the copy, and nothing of the live one is touched', async () => {
-    const space = await postgresFolder(join(source.root, 'space'))
-    const dropped = await postgresFolder(join(source.root, 'dropped'))
+    const space = await createPostgresDir(join(source.root, 'space'))
+    const dropped = await createPostgresDir(join(source.root, 'dropped'))
     const { cluster } = source
     await cluster.query(`create tablespace apart location '${space}'`)
     await cluster.query(`create tablespace gone location '${dropped}'`)
@@ -388,7 +388,7 @@ describe('point in time', () => {
   })
 
   test('links and tablespaces that the engine is configured to put back where the live ones are stay in the copy', async () => {
-    const outside = await postgresFolder(join(source.root, 'outside'))
+    const outside = await createPostgresDir(join(source.root, 'outside'))
     await writeFile(join(outside, 'note'), 'of the backup')
     await symlink(outside, join(source.cluster.dataDir, 'linked'))
     const { reference } = await source.take('spaced', 'incremental')
@@ -397,7 +397,7 @@ describe('point in time', () => {
     const mapped = join(source.root, 'mapped')
     const more = `\n[global:restore]\nlink-all=y\n[${STANZA}:restore]\ntablespace-map=apart=${mapped}\n`
     await writeFile(configFile, `${await readFile(source.configFile, 'utf8')}${more}`)
-    const [dir, workDir] = [await postgresFolder(source.scratch()), await postgresFolder(join(source.root, 'work'))]
+    const [dir, workDir] = [await createPostgresDir(source.scratch()), await createPostgresDir(join(source.root, 'work'))]
     const dataDir = join(dir, 'data')
     try {
       await createPgbackrest({ configFile, stanza: STANZA }).restore({ label: String(reference?.label), dataDir, workDir, ...quiet() })

@@ -2,8 +2,8 @@
 import { truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { CaptureRequest, Snapshot } from '../../src/drivers/driver.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
+import type { BackupRequest, SnapshotHandle } from '../../src/drivers/driver.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { leftOn } from '../support/qdrant.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
@@ -16,11 +16,11 @@ beforeEach(async () => {
 })
 afterEach(() => stage.close())
 
-const snapshot = async (request: CaptureRequest): Promise<Snapshot> => (await stage.driver.snapshot?.(contextFor(), request)) ?? {}
-const remove = ({ id }: CaptureRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
-const capture = async (request: CaptureRequest, snapshot: Snapshot) => {
+const snapshot = async (request: BackupRequest): Promise<SnapshotHandle> => (await stage.driver.snapshot?.(contextFor(), request)) ?? {}
+const remove = ({ id }: BackupRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
+const capture = async (request: BackupRequest, snapshot: SnapshotHandle) => {
   const { store, identity } = stage.repository
-  const sink = createSink({
+  const sink = createArtifactSink({
     store,
     prefix: `holdfast/v1/vectors/${request.id}/data/`,
     attempt: request.attempt,
@@ -188,7 +188,7 @@ it('damage that only the server sees is a red proof, and what was uploaded of it
   const manifest = await stage.initialPoint()
   const noise = Buffer.from('this is no snapshot')
   const { store, identity } = stage.repository
-  const sink = createSink({ store, prefix: 'holdfast/v1/vectors/damaged/data/', attempt: 1, recipients: [identity.recipient] })
+  const sink = createArtifactSink({ store, prefix: 'holdfast/v1/vectors/damaged/data/', attempt: 1, recipients: [identity.recipient] })
   const artifact = await sink.storeBytes({ part: 'collections/docs/snapshot', role: 'snapshot', required: true, bytes: noise })
   const damaged = { ...manifest, artifacts: [artifact, ...manifest.artifacts.filter(({ part }) => part !== artifact.part)] }
   const red = failures(await stage.proof(damaged))

@@ -3,7 +3,7 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import type { CaptureRequest } from '../../src/drivers/driver.ts'
+import type { BackupRequest } from '../../src/drivers/driver.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest } from '../conformance/driver.ts'
@@ -23,14 +23,14 @@ afterEach(async () => {
   await stage.close()
 })
 
-const snapshot = (request: CaptureRequest) => stage.driver.snapshot?.(contextFor(), request)
-const remove = ({ id }: CaptureRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
+const snapshot = (request: BackupRequest) => stage.driver.snapshot?.(contextFor(), request)
+const remove = ({ id }: BackupRequest) => stage.driver.removeSnapshot?.(contextFor(), id)
 const names = async (collection: string) => (await stage.client.listSnapshots(collection)).map(({ name }) => name).sort()
 const THEIRS = 'by-hand.snapshot'
 const putTheirs = (name = THEIRS) => writeFile(join(stage.server.dir, 'snapshots/docs', name), 'theirs')
 
 /** Kills a worker, with SIGKILL, while the server holds its request for a snapshot. The result lets the server make it. */
-async function killedIn({ id }: CaptureRequest, collection: string): Promise<() => Promise<void>> {
+async function killedIn({ id }: BackupRequest, collection: string): Promise<() => Promise<void>> {
   proxy = await startFlakyProxy(stage.server.url)
   await stage.configure({}, proxy.endpoint)
   const held = await stage.hold('POST', `/collections/${collection}/snapshots`)

@@ -5,7 +5,7 @@ import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreChoice, Swapped } from '../../src/drivers/driver.ts'
+import type { DriverRestoreOptions, InPlaceCommitResult } from '../../src/drivers/driver.ts'
 import { run } from '../../src/process/run.ts'
 import { startFlakyProxy } from '../support/flaky-proxy.ts'
 import { type Stage, useStage } from '../support/qdrant-stage.ts'
@@ -28,7 +28,8 @@ const change = async (name = 'docs') => {
   await client.upsert(name, { wait: true, points: [{ id: 1, vector: {}, payload: { changed: true } }] })
   await client.delete(name, { wait: true, points: [2] })
 }
-const restore = async (manifest: Manifest, choice: RestoreChoice = {}): Promise<Swapped> => (await stage.aside(manifest, choice)).swap()
+const restore = async (manifest: Manifest, choice: DriverRestoreOptions = {}): Promise<InPlaceCommitResult> =>
+  (await stage.aside(manifest, choice)).swap()
 
 describe('collections without aliases', () => {
   it('are recovered in place, whole, with what was added since gone', async () => {

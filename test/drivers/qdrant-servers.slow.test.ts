@@ -6,7 +6,7 @@ import type { AddressInfo } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { makeCertificate } from '../../scripts/toolbox/certificate.ts'
+import { createCertificate } from '../../scripts/toolbox/certificate.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest } from '../conformance/driver.ts'
 import { clientOf, fillPlain, fillRich, leftOn, qdrantConfig } from '../support/qdrant.ts'
@@ -70,7 +70,7 @@ describe('an encrypted server', () => {
     await open()
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-tls-'))
     cleanup.push(() => rm(dir, { recursive: true, force: true }))
-    const certificate = await makeCertificate(dir)
+    const certificate = await createCertificate(dir)
     caFile = certificate.caFile
     const pair = { cert: await readFile(certificate.certFile), key: await readFile(certificate.keyFile) }
     secure = createServer(pair, (incoming, outgoing) => {

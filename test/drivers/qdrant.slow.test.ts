@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { QdrantClient } from '@qdrant/js-client-rest'
 import { describe } from 'vitest'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { clientOf, contentsOf, fillPlain, fillRich, leftOn, qdrantConfig, qdrantDriver } from '../support/qdrant.ts'
 import { startQdrantStandIn } from '../support/stand-ins/qdrant/start.ts'
@@ -64,9 +64,9 @@ async function openHarness(given: string): Promise<DriverHarness> {
 }
 
 function tamperingsWith(client: QdrantClient): DriverHarness['tamperings'] {
-  const inPlain = ({ database }: Target) => `${database}${NAMES.plain}`
+  const inPlain = ({ database }: RestoredInstance) => `${database}${NAMES.plain}`
   const red = /^(collection|content of) images/
-  const put = (vector: number[], payload: object) => async (target: Target) => {
+  const put = (vector: number[], payload: object) => async (target: RestoredInstance) => {
     await client.upsert(inPlain(target), { wait: true, points: [{ id: 7, vector, payload: { ...payload } }] })
   }
   const undo = put([7, 1, 2, 1], { n: 7 })

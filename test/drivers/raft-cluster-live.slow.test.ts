@@ -3,8 +3,8 @@ import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -14,8 +14,8 @@ let repository: Repository
 let source: ClusterSource
 let manifest: Manifest
 let before: string
-const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
-const liveOf = async (more?: object) => (await source.driver(more)).live as LiveRestore
+const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+const liveOf = async (more?: object) => (await source.driver(more)).live as InPlaceRestore
 const kept = async () => (await readdir(join(source.dir, 'cluster'))).filter((name) => name.includes('.pre_restore_')).sort()
 const allHold = async (contents: string) => {
   for (const node of source.cluster.nodes)
@@ -81,7 +81,7 @@ describe('a restore over a live cluster', () => {
 })
 
 describe('a swap that does not come to its end', { timeout: 240_000 }, () => {
-  let live: LiveRestore
+  let live: InPlaceRestore
   let confirm: string
   let oid: string | undefined
   let changed: string
@@ -172,11 +172,11 @@ it('a cluster that is lost with its machines is back on new ones with other addr
     const log = join(dir, 'provisioned')
     const live = (
       await next.driver({ provision: ['sh', '-c', 'mkdir -p "$2" && echo "$0 $1" >> "$3"', '{node}', '{addr}', '{dataDir}', log] })
-    ).live as LiveRestore
+    ).live as InPlaceRestore
     const confirm = await live.fingerprint()
     expect(confirm).toMatch(/:absent$/)
     await live.check(manifest, confirm)
-    const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { oid } = await live.restoreAside(contextFor(), manifest, artifacts)
     await live.swap(manifest, confirm, oid)
     expect((await readFile(log, 'utf8')).trim().split('\n')).toEqual(

@@ -7,11 +7,11 @@ import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { parse } from 'yaml'
 import { configSchema, sourceSchema } from '../../src/config/schema.ts'
-import type { CaptureRequest, SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { BackupRequest, SourceDriver } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
-import { readAll } from '../../src/storage/store.ts'
+import { readObject } from '../../src/storage/store.ts'
 import { planSchedules } from '../../src/temporal/plan-schedules.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { type ClusterSource, fill, openClusterSource, put } from '../support/raft-cluster.ts'
@@ -21,7 +21,7 @@ let repository: Repository
 let source: ClusterSource
 let driver: SourceDriver
 let scratch: string
-const cold = (): CaptureRequest => ({ ...nextRequest(), kind: 'full' })
+const cold = (): BackupRequest => ({ ...nextRequest(), kind: 'full' })
 const soon = (check: () => Promise<boolean>, what: string) => until(check, { timeoutMs: 90_000, what })
 const inProgress = async () => (await source.cluster.metric('neumann_snapshot_in_progress', await source.leader())) === 1
 const admin = (command: string) => source.cluster.admin([command])
@@ -56,7 +56,7 @@ describe('a hot snapshot', () => {
   it('is taken again on the next leader where the first goes away in the middle of it', async () => {
     const first = await source.leader()
     await first.fail({ snapshot: 'held' })
-    const request: CaptureRequest = { ...nextRequest(), kind: 'snapshot' }
+    const request: BackupRequest = { ...nextRequest(), kind: 'snapshot' }
     const taking = takePoint(driver, repository, request)
     await soon(inProgress, 'a snapshot under way')
     await first.kill()
@@ -129,7 +129,7 @@ describe('a cold backup', () => {
     expect(manifest.inventory?.['snapshot']).toMatchObject({ 'entries at least': entries, 'entries at most': entries })
     expect(manifest.inventory?.['pause']).toEqual({ seconds: expect.any(Number) })
     expect(manifest.warnings).toEqual([])
-    const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'cold') })
     const proof = await driver.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] })
     expect(failures(proof)).toEqual([])
@@ -141,7 +141,7 @@ describe('a cold backup', () => {
   it('without a way to start a node is checked as files, and the proof says so', async () => {
     const offline = await source.driver({ scratch: undefined })
     const manifest = await takePoint(offline, repository, cold())
-    const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await offline.restore(contextFor(), manifest, artifacts, { dir: join(scratch, 'offline') })
     const asked = { depth: 'full', assertions: [{ name: 'orders', query: 'SELECT COUNT(*) FROM orders', equals: '20' }] } as const
     const proof = await offline.verify(contextFor(), manifest, target, asked)
@@ -250,7 +250,7 @@ it('the README opens a point with stock tools, and every file is what the point 
   try {
     const manifest = await takePoint(driver, repository, { ...nextRequest(), kind: 'full' })
     await copyFile(repository.identity.file, join(dir, 'identity.txt'))
-    for (const { key, part } of manifest.artifacts) await writeFile(join(dir, `${part}.zst.age`), await readAll(repository.store, key))
+    for (const { key, part } of manifest.artifacts) await writeFile(join(dir, `${part}.zst.age`), await readObject(repository.store, key))
     await mkdir(join(dir, 'restore'))
     await run({ program: 'sh', args: ['-e', '-c', block('sh')], cwd: dir })
     const files = JSON.parse(await readFile(join(dir, 'files.json'), 'utf8')) as { name: string; sha256: string }[]

@@ -2,24 +2,24 @@ import { cp, mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'no
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { createCopyActivities } from '../../activities/copies.ts'
-import { createRecoverActivities } from '../../activities/recover.ts'
+import { createReplicationActivities } from '../../activities/copies.ts'
+import { createPitrActivities } from '../../activities/recover.ts'
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { configSchema } from '../../src/config/schema.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, SourceDriver } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore, SourceDriver } from '../../src/drivers/driver.ts'
 import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
-import { wayFrom } from '../../src/drivers/raft-cluster/wal.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { buildSegmentChain } from '../../src/drivers/raft-cluster/wal.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/storage/memory.ts'
-import { readAll } from '../../src/storage/store.ts'
-import { type Held, heldIn } from '../../src/wal/contents.ts'
-import { copyWal } from '../../src/wal/copy.ts'
+import { readObject } from '../../src/storage/store.ts'
+import { type ArchivedWalFile, listWalFiles } from '../../src/wal/contents.ts'
+import { replicateWal } from '../../src/wal/copy.ts'
 import { pushWal } from '../../src/wal/push.ts'
-import { removeWal } from '../../src/wal/remove.ts'
+import { deleteWalFiles } from '../../src/wal/remove.ts'
 import { createServices } from '../../workers/services.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { inActivity } from '../support/activity.ts'
@@ -34,7 +34,7 @@ let driver: SourceDriver
 let manifest: Manifest
 /** Of the last entry that is wanted, and the index of the one after it. */
 let wanted: { time: string; contents: string }
-const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 const scratch = () => join(root, 'scratch')
 const archivedThrough = async (index: number) =>
   until(async () => (await source.cluster.metric('neumann_wal_archived_index', await source.leader())) >= index, {
@@ -125,7 +125,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const named = await createDriver(source.config({ wal: { archive: 'shop' } }), { source: 'orders', archive: async () => shop })
     return { shop, named, taken: { ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } } }
   }
-  const namesOf = (held: Held[]) => held.map(({ name }) => name)
+  const namesOf = (held: ArchivedWalFile[]) => held.map(({ name }) => name)
   const restoredOn = async (named: SourceDriver, taken: Manifest) => {
     const to = { time: wanted.time }
     const { target, stoppedAt } = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to })
@@ -139,8 +139,8 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const { shop, taken } = await shipped()
     const late = new Date(Date.now() + 3_600_000)
     const copy = createMemoryStore({ now: () => late })
-    const { held } = await heldIn(shop)
-    await copyWal(shop, copy, namesOf(held), {})
+    const { held } = await listWalFiles(shop)
+    await replicateWal(shop, copy, namesOf(held), {})
     const wiring = { source: 'orders', archive: async () => ({ ...shop, store: copy, copyIn: 'dr' }) }
     const named = await createDriver(source.config({ wal: { archive: 'shop' } }), wiring)
     const restored = await named.restore(contextFor(), taken, artifacts(), { dir: scratch(), to: { time: wanted.time } })
@@ -158,10 +158,10 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
   it('reads what is damaged in that archive from a copy, and says so; where all are damaged it is refused', async () => {
     const { shop, taken } = await shipped()
     const copy = createMemoryStore()
-    const { held } = await heldIn(shop)
-    await copyWal(shop, copy, namesOf(held), {})
+    const { held } = await listWalFiles(shop)
+    await replicateWal(shop, copy, namesOf(held), {})
     const [key = ''] = held.at(-1)?.objects ?? []
-    const damage = async (store: MemoryStore) => store.overwrite(key, (await readAll(store, key)).fill(0, 9, 12))
+    const damage = async (store: MemoryStore) => store.overwrite(key, (await readObject(store, key)).fill(0, 9, 12))
     await damage(shop.store)
     const places = async () => [shop, { ...shop, store: copy, copyIn: 'dr' }]
     const wiring = { source: 'orders', archive: async () => ({ ...shop, places }) }
@@ -189,13 +189,13 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     const { shop, named, taken } = await shipped()
     expect(await named.window?.()).toMatchObject({ windows: [{}], gaps: [] })
     await restoredOn(named, taken)
-    const { held } = await heldIn(shop)
+    const { held } = await listWalFiles(shop)
     const keeping = { archive: 'shop', held, points: [taken], before: new Date(Date.now() + 1000) }
     const { go = [], needed } = named.planLog?.(keeping) ?? {}
     expect(go.length).toBeGreaterThan(0)
     expect(needed).toEqual({ segments: held.length - go.length, by: taken.id })
     const files = held.filter(({ name }) => go.includes(name))
-    expect(await removeWal(shop, files)).toBeUndefined()
+    expect(await deleteWalFiles(shop, files)).toBeUndefined()
     expect(await named.window?.()).toMatchObject({
       windows: [{ from: { label: held.find(({ name }) => !go.includes(name))?.name } }],
       gaps: [],
@@ -203,7 +203,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     await restoredOn(named, taken)
     // One segment more, and it is refused.
     const [needle] = held.filter(({ name }) => !go.includes(name))
-    await removeWal(shop, needle ? [needle] : [])
+    await deleteWalFiles(shop, needle ? [needle] : [])
     await expect(named.plan?.({ latest: true }, [taken])).rejects.toMatchObject({ code: 'TARGET_OUT_OF_RANGE' })
   })
 
@@ -224,7 +224,7 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
       sources: { orders: { ...source.config({ wal: { archive: 'shop' } }), copies: ['dr'], scratchDir: join(dir, 'scratch') } },
     })
     const hot = await createFolderStore(join(dir, 'hot'))
-    for (const { key } of manifest.artifacts) await hot.put(key, await readAll(repository.store, key), { ifAbsent: true })
+    for (const { key } of manifest.artifacts) await hot.put(key, await readObject(repository.store, key), { ifAbsent: true })
     await catalogOn(hot).publishManifest({ ...manifest, inventory: { ...manifest.inventory, wal: { archive: 'shop' } } })
     const { time } = wanted
     const shop = {
@@ -238,13 +238,13 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
     for (const name of await readdir(archive)) await pushWal(shop, join(archive, name))
 
     const services = createServices(config, {} as never)
-    const copies = createCopyActivities(services)
+    const copies = createReplicationActivities(services)
     await inActivity(() => copies.copyPoint({ source: 'orders', to: 'dr', id: manifest.id }))
     expect(await inActivity(() => copies.copyLogs({ source: 'orders', to: 'dr' }))).toMatchObject([{ archive: 'shop' }])
     await rename(join(dir, 'hot'), join(dir, 'hot-gone'))
 
     // As a worker that starts after the disaster.
-    const later = createRecoverActivities(createServices(config, {} as never))
+    const later = createPitrActivities(createServices(config, {} as never))
     const recover = async (to: PitrTarget) => {
       const { repository, ...base } = await inActivity(() => later.planRecovery({ source: 'orders', target: to }))
       const input = { source: 'orders', target: to, into: 'beside', tables: [], base, instance: 'pitr-copy', workflowId: 'w', runId: 'r' }
@@ -266,14 +266,14 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
 
   // Last, because it replaces the data and the archive of the cluster.
   it('brings the live cluster there, once it has an archive of its own for what follows', async () => {
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const confirm = await live.fingerprint()
     const choice = { to: wanted.time }
     await expect(live.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: archive })
     const next = `${archive}-2`
     await mkdir(next)
     const moved = await source.driver({ wal: { dir: next } })
-    const over = moved.live as LiveRestore
+    const over = moved.live as InPlaceRestore
     await expect(over.check(manifest, confirm, choice)).rejects.toMatchObject({ code: 'SOURCE_UNFIT', object: 'node-1' })
     for (const { dir } of source.cluster.nodes) {
       const file = join(dir, 'etc', 'config.toml')
@@ -304,12 +304,12 @@ describe('recovery to a moment', { timeout: 240_000 }, () => {
 describe('the way through an archive', () => {
   const segment = (first: number, last: number) => ({ name: `${first}-${last}`, first, last, archivedAt: new Date(0) })
   it('goes over segments of two leaders that overlap', () => {
-    const way = wayFrom(4, [segment(1, 5), segment(3, 9), segment(6, 9), segment(10, 12)])
+    const way = buildSegmentChain(4, [segment(1, 5), segment(3, 9), segment(6, 9), segment(10, 12)])
     expect(way).toMatchObject({ through: 12, segments: [{ first: 1 }, { first: 3 }, { first: 10 }] })
     expect(way.gap).toBeUndefined()
   })
   it('ends at the first entry that is missing', () => {
-    expect(wayFrom(4, [segment(5, 6), segment(8, 9)])).toMatchObject({ through: 6, gap: { from: 7, to: 7 } })
-    expect(wayFrom(4, [segment(6, 9)])).toMatchObject({ through: 4, gap: { from: 5, to: 5 } })
+    expect(buildSegmentChain(4, [segment(5, 6), segment(8, 9)])).toMatchObject({ through: 6, gap: { from: 7, to: 7 } })
+    expect(buildSegmentChain(4, [segment(6, 9)])).toMatchObject({ through: 4, gap: { from: 5, to: 5 } })
   })
 })

@@ -1,16 +1,16 @@
 import { appendFile, mkdtemp, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { Target } from '../../src/drivers/driver.ts'
-import { dataIn, nodeIn } from '../../src/drivers/raft-cluster/places.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
+import { restoredDataDir, scratchNodeDir } from '../../src/drivers/raft-cluster/places.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { fill, openClusterSource } from '../support/raft-cluster.ts'
 
-const snapshotsOf = ({ dir }: Target) => join(dataIn(dir), 'raft', 'snapshots')
-const newestOf = async (target: Target) => join(snapshotsOf(target), (await readdir(snapshotsOf(target))).sort().at(-1) ?? '')
+const snapshotsOf = ({ dir }: RestoredInstance) => join(restoredDataDir(dir), 'raft', 'snapshots')
+const newestOf = async (target: RestoredInstance) => join(snapshotsOf(target), (await readdir(snapshotsOf(target))).sort().at(-1) ?? '')
 
 /** One letter of a value. */
-async function flip(target: Target): Promise<void> {
+async function flip(target: RestoredInstance): Promise<void> {
   const file = await newestOf(target)
   const text = await readFile(file, 'utf8')
   await writeFile(file, text.includes('value 7') ? text.replace('value 7', 'valve 7') : text.replace('valve 7', 'value 7'))
@@ -20,7 +20,7 @@ async function openHarness(): Promise<DriverHarness> {
   const source = await openClusterSource()
   await fill(source.cluster)
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  const aside = ({ dir }: Target) => join(dir, 'aside.snap')
+  const aside = ({ dir }: RestoredInstance) => join(dir, 'aside.snap')
   let moved = ''
   return {
     driver: await source.driver(),
@@ -40,7 +40,7 @@ async function openHarness(): Promise<DriverHarness> {
       ],
     },
     leaks: async ({ dir }) => {
-      const config = await readFile(join(nodeIn(dir), 'etc', 'config.toml'), 'utf8')
+      const config = await readFile(join(scratchNodeDir(dir), 'etc', 'config.toml'), 'utf8')
       const others = source.cluster.nodes.filter(({ url }) => config.includes(new URL(url).host))
       return [...others.map(({ url }) => `it knows ${url}`), ...(config.includes('archive_command') ? ['it archives'] : [])]
     },

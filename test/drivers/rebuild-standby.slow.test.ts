@@ -7,18 +7,18 @@ import { dirname, join } from 'node:path'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, beforeEach, expect, test } from 'vitest'
 import { createHostActivities } from '../../activities/host.ts'
-import { createPairActivities } from '../../activities/pair.ts'
+import { createFailoverActivities } from '../../activities/pair.ts'
 import { createRebuildActivities } from '../../activities/rebuild-site.ts'
 import type { Services } from '../../activities/services.ts'
 import type { Pair } from '../../scripts/toolbox/pair.ts'
-import { postgresFolder } from '../../scripts/toolbox/postgres.ts'
+import { createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { StandbyReport } from '../../src/contract/failover.ts'
-import { type Ended, reject, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
+import { type RunCompletion, reject, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
 import { readEpoch } from '../../src/failover/database/epoch.ts'
-import { unpin } from '../../src/failover/database/pin.ts'
-import { foldersOf } from '../../src/failover/database/rebuild-folders.ts'
-import { slotsOf } from '../../src/failover/database/replication.ts'
+import { unblockStart } from '../../src/failover/database/pin.ts'
+import { getRebuildPaths } from '../../src/failover/database/rebuild-folders.ts'
+import { listSlots } from '../../src/failover/database/replication.ts'
 import { inspectSite } from '../../src/failover/database/site.ts'
 import { until } from '../../src/process/wait.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
@@ -65,7 +65,7 @@ function activities(): Fakes {
   }
   const services = { config: config as unknown as Config, store: async () => store } as unknown as Services
   const { writeEvidence } = pairFakes()
-  return failing({ ...createPairActivities(services), ...createHostActivities(services), writeEvidence } as Fakes)
+  return failing({ ...createFailoverActivities(services), ...createHostActivities(services), writeEvidence } as Fakes)
 }
 
 let count = 0
@@ -76,7 +76,7 @@ const start = () =>
     args: [{ group: 'shop', requestedBy: 'ana' }],
   })
 /** Its report; what it asks an operator for is a failure here. */
-const rebuilt = (): Promise<StandbyReport & Ended> =>
+const rebuilt = (): Promise<StandbyReport & RunCompletion> =>
   stage.play(activities(), async () => {
     const run = await start()
     const asked = async () => {
@@ -85,7 +85,7 @@ const rebuilt = (): Promise<StandbyReport & Ended> =>
       return (await run.describe()).status.name !== 'RUNNING'
     }
     await until(asked, { timeoutMs: 200_000, everyMs: 1_000, what: 'the rebuild' })
-    return run.result() as Promise<StandbyReport & Ended>
+    return run.result() as Promise<StandbyReport & RunCompletion>
   })
 
 /** What rebuilds is real; what plans is not, because no plan is followed here. */
@@ -155,7 +155,7 @@ const exported = async () => {
   return keys
 }
 const slotIsFree = () =>
-  until(async () => (await slotsOf(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, what: 'the slot to be free' })
+  until(async () => (await listSlots(east.site)).every(({ active }) => !active), { timeoutMs: 60_000, what: 'the slot to be free' })
 const ids = async ({ place }: Side) => (await place.query('select id from t order by 1')).map(({ id }) => Number(id))
 
 test('a standby that streams is left alone', async () => {
@@ -225,7 +225,7 @@ test('a failback asks about what could not all be exported, and asks again as lo
   expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
   expect(await rejectedFailback(epoch), 'of a site that streams by now').toContain('changed the schema')
   expect(await beside(east)).toEqual(['data.before-rewind', 'data.before-rewind.json'])
-  const { kept, keptNote } = foldersOf(east.site.dataDir)
+  const { kept, keptNote } = getRebuildPaths(east.site.dataDir)
   await rm(kept, { recursive: true })
   await rm(keptNote)
   expect(await rejectedFailback(epoch), 'once somebody has removed it').toBeUndefined()
@@ -233,7 +233,7 @@ test('a failback asks about what could not all be exported, and asks again as lo
 
 test('a primary of before that somebody has started as a standby still gives what only it has', async () => {
   await lose(west, east, 'insert into t values (200)')
-  await unpin(west.site, await readEpoch(west.site))
+  await unblockStart(west.site, await readEpoch(west.site))
   await writeFile(join(west.site.dataDir, 'standby.signal'), '')
   await chown(join(west.site.dataDir, 'standby.signal'), (await stat(west.site.dataDir)).uid, (await stat(west.site.dataDir)).gid)
   await west.place.supervise('unmask')
@@ -249,7 +249,7 @@ test('a primary that was fenced without a crash is rewound, and keeps no slot', 
   await failOver(east, west, await nextEpoch())
   expect(await rebuilt()).toMatchObject({ primary: 'west', standby: 'east', method: 'rewind' })
   await catchUp(west, east)
-  expect(await slotsOf(east.site), 'its own would keep its log for ever').toEqual([])
+  expect(await listSlots(east.site), 'its own would keep its log for ever').toEqual([])
 })
 
 test('is refused while both sides take writes, and changes nothing', async () => {
@@ -261,7 +261,7 @@ test('is refused while both sides take writes, and changes nothing', async () =>
 })
 
 test('one that somebody promoted by hand gives what only it has, and follows its primary past the timeline that the archive has of it', async () => {
-  const archive = await postgresFolder(join(pair.dir, 'archive'))
+  const archive = await createPostgresDir(join(pair.dir, 'archive'))
   await east.place.query(`alter system set restore_command = 'cp ${archive}/%f %p'`)
   await east.place.query('insert into t values (300)')
   await west.place.query('insert into t values (4)')

@@ -3,15 +3,15 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { makeCertificate } from '../../scripts/toolbox/certificate.ts'
+import { createCertificate } from '../../scripts/toolbox/certificate.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { glance, requireSame } from '../../src/drivers/redis/at-rest.ts'
+import { readCounters, requireRdbMatchesServer } from '../../src/drivers/redis/at-rest.ts'
 import { checkRdb } from '../../src/drivers/redis/check.ts'
 import { withServer } from '../../src/drivers/redis/connect.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, fillRedis, leftIn, REDIS_PROGRAMS, redisConfig, redisDriver, withRedis } from '../support/redis.ts'
@@ -34,7 +34,7 @@ describe('redis', () => {
   const over = (more: Record<string, unknown> = {}) => redisDriver(redisConfig(server.url, dir, more))
   const fromFolder = () => over({ fetch: 'folder', host: 'here', dataDir: join(dir, 'data') })
   const take = (driver: SourceDriver) => takePoint(driver, repository, nextRequest())
-  const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+  const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   /** What a proof finds against the point. */
   const prove = async (driver: SourceDriver, manifest: Manifest, command?: string[], equals = '') => {
     const place = join(dir, 'proof')
@@ -137,10 +137,10 @@ describe('redis', () => {
   it('refuses an RDB that holds less than a server that nobody wrote to', async () => {
     await fillRedis(server.url)
     await withServer({ host: '127.0.0.1', port: server.port }, async (client) => {
-      const seen = await glance(client)
+      const seen = await readCounters(client)
       const inventory = { 'db 0': { keys: (seen.keyspace['0']?.keys ?? 0) - 1 }, 'db 3': { keys: 1 } }
-      await expect(requireSame(client, { before: seen, after: seen, inventory })).rejects.toMatchObject({ code: 'INTEGRITY' })
-      await requireSame(client, { before: { ...seen, changes: seen.changes - 1 }, after: seen, inventory })
+      await expect(requireRdbMatchesServer(client, { before: seen, after: seen, inventory })).rejects.toMatchObject({ code: 'INTEGRITY' })
+      await requireRdbMatchesServer(client, { before: { ...seen, changes: seen.changes - 1 }, after: seen, inventory })
     })
   })
 
@@ -227,7 +227,7 @@ describe('redis', () => {
 
   it('reads over TLS, and only from a server whose certificate is of the authority that is named', async () => {
     await server.stop()
-    const { caFile, certFile, keyFile } = await makeCertificate(dir)
+    const { caFile, certFile, keyFile } = await createCertificate(dir)
     const port = await freePort()
     const tls = [
       '--tls-port',

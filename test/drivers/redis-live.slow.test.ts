@@ -5,8 +5,8 @@ import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { DriverContext, LiveRestore, RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { DriverContext, InPlaceRestore, DriverRestoreOptions, SourceDriver } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, contentsOf, fillRedis, REDIS_PROGRAMS, redisConfig, redisDriver } from '../support/redis.ts'
@@ -45,9 +45,9 @@ describe('a restore over a live Redis', () => {
     await rm(scratchDir, { recursive: true, force: true })
   })
 
-  const live = (): LiveRestore => driver.live as LiveRestore
-  const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
-  const place = (choice: RestoreChoice = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
+  const live = (): InPlaceRestore => driver.live as InPlaceRestore
+  const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+  const place = (choice: DriverRestoreOptions = {}) => ({ dir: join(scratchDir, 'restore-1'), choice })
   const aside = async () => (await live().restoreAside(contextFor(), manifest, artifacts(), place())).oid ?? ''
   const swap = (confirm: string, oid: string, context: DriverContext = contextFor()) =>
     live().swap(manifest, confirm, oid, { context, source: artifacts(), ...place() })
@@ -186,7 +186,7 @@ describe('a restore over a live Redis', () => {
 
   it('is refused without the fingerprint, after a restart, over a replica, and where writes would be lost', async () => {
     const confirm = await live().fingerprint()
-    const refused = (code: string, given = confirm, choice: RestoreChoice = {}) =>
+    const refused = (code: string, given = confirm, choice: DriverRestoreOptions = {}) =>
       expect(live().check(manifest, given, choice), code).rejects.toMatchObject({ code })
     await refused('CONFIRM_MISMATCH', '')
     await refused('SOURCE_UNFIT', confirm, { mode: 'empty' })

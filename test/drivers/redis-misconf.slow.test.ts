@@ -4,11 +4,11 @@ import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import { startValkey } from '../../scripts/toolbox/valkey.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, redisConfig, redisDriver } from '../support/redis.ts'
 
@@ -18,7 +18,7 @@ const REFUSES_WRITES = {
   message: expect.stringMatching(/^[\d.:]+ now refuses all writes.*CONFIG SET stop-writes-on-bgsave-error no/),
 }
 
-describe.each((['redis-server', 'valkey-8'] as const).filter(lookUp))('%s that cannot save', (program) => {
+describe.each((['redis-server', 'valkey-8'] as const).filter(lookUpProgram))('%s that cannot save', (program) => {
   const folder = dirname(realpathSync(findProgram(program)))
   const valkey = { server: join(folder, 'valkey-server'), cli: join(folder, 'valkey-cli'), checkRdb: join(folder, 'valkey-check-rdb') }
   let dir: string
@@ -49,7 +49,7 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUp))('%s that c
     expect(await problems()).toMatchObject([{ required: false, detail: REFUSES_WRITES.message }])
     const manifest = await backUp()
     expect(manifest.inventory?.['db 0']).toMatchObject({ keys: 1 })
-    const live = (await driver()).live as LiveRestore
+    const live = (await driver()).live as InPlaceRestore
     await expect(live.check(manifest, await live.fingerprint())).rejects.toMatchObject(REFUSES_WRITES)
     await ask(server.url, 'CONFIG', 'SET', 'stop-writes-on-bgsave-error', 'no')
     expect(await ask(server.url, 'SET', 'b', '2')).toBe('OK')
@@ -66,8 +66,8 @@ describe.each((['redis-server', 'valkey-8'] as const).filter(lookUp))('%s that c
     'accepts writes after a default backup, and after a restore in place that it cannot load',
     async () => {
       const manifest = await backUp()
-      const live = (await driver()).live as LiveRestore
-      const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+      const live = (await driver()).live as InPlaceRestore
+      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
       const place = { dir: join(dir, 'restore-1'), choice: {} }
       const confirm = await live.fingerprint()
       const { oid } = await live.restoreAside(contextFor(), manifest, source, place)

@@ -4,15 +4,15 @@ import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { startFalkorDB } from '../../scripts/toolbox/falkordb.ts'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type RedisServer, startRedis } from '../../scripts/toolbox/redis.ts'
 import { type Server, startServer } from '../../scripts/toolbox/server.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { stopProcessesIn } from '../../src/process/in-folder.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
@@ -92,7 +92,7 @@ describe('the README of redis', () => {
     expect(await contentsOf(server.url)).toBe(before)
   })
 
-  it.skipIf(lookUp('falkordb-redis-server') === undefined)('makes a graph again by redis-cli alone', async () => {
+  it.skipIf(lookUpProgram('falkordb-redis-server') === undefined)('makes a graph again by redis-cli alone', async () => {
     server = await startFalkorDB({ dir: join(dir, 'data'), args: ['--repl-diskless-sync-delay', '0'] })
     await fillGraphs(server.url)
     const before = await graphContents(server.url, 'social')
@@ -155,7 +155,7 @@ describe('a Redis that Sentinel watches', () => {
     const manifest = await takePoint(driver, repository, nextRequest())
     const before = await contentsOf(master.url)
     await ask(master.url, 'FLUSHALL')
-    const live = driver.live as LiveRestore
+    const live = driver.live as InPlaceRestore
     const confirm = await live.fingerprint()
     const refusal = await live.check(manifest, confirm).catch((error: unknown) => error as HoldfastError)
     expect(refusal).toMatchObject({ code: 'SOURCE_UNFIT', message: expect.stringContaining('Sentinel watches the live server as shop') })
@@ -163,7 +163,7 @@ describe('a Redis that Sentinel watches', () => {
     await run({ program: 'sh', args: ['-c', command] })
 
     await live.check(manifest, confirm)
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = { dir: join(dir, 'restore-1'), choice: {} }
     const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
     const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place })

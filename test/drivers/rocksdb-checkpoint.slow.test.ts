@@ -3,9 +3,9 @@ import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { CaptureRequest } from '../../src/drivers/driver.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { BackupRequest } from '../../src/drivers/driver.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository } from '../conformance/driver.ts'
 import { adoptFrom, findIn } from '../support/adopt.ts'
@@ -17,7 +17,7 @@ beforeEach(async () => {
 })
 afterEach(() => store.remove())
 
-const make = async (request: CaptureRequest = nextRequest(), more: object = {}) => {
+const make = async (request: BackupRequest = nextRequest(), more: object = {}) => {
   const driver = store.driver(more)
   const { checkpoint, ...rest } = (await driver.snapshot?.(contextFor(), request)) ?? {}
   return { driver, request, folder: String(checkpoint), ...rest }
@@ -230,7 +230,7 @@ describe('adoption', () => {
       })
       const on = store.driver()
       const dir = join(store.dir, 'copy')
-      const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
       const { target } = await on.restore(contextFor(), manifest, source, { dir })
       expect(failures(await on.verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
       expect(await store.contents(target.connection)).toBe(contents)
@@ -293,7 +293,7 @@ describe('adoption', () => {
       const [backup] = (await findIn(on, [folder])).backups
       if (!backup) throw new Error('nothing was found')
       await writeFile(join(folder, 'data', 'added'), 'by somebody')
-      const sink = createSink({ store: createMemoryStore(), prefix: 'holdfast/v1/orders/x/data/', attempt: 1, recipients: [] })
+      const sink = createArtifactSink({ store: createMemoryStore(), prefix: 'holdfast/v1/orders/x/data/', attempt: 1, recipients: [] })
       await expect(on.adoption?.take(contextFor(), backup, 'x', sink)).rejects.toMatchObject({ code: 'INTEGRITY' })
     })
 

@@ -2,19 +2,19 @@ import { chown, mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'no
 import { basename, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { holdOpen, ldb, makeStore, type Store } from '../support/rocksdb.ts'
 
 let repository: Repository
 let store: Store
 let manifest: Manifest
-let live: LiveRestore
+let live: InPlaceRestore
 let before: string
 const source = (signal?: AbortSignal) =>
-  createSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
-const liveOf = async (more: object = {}) => store.driver(more).live as LiveRestore
+  createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal ? { signal } : {}) })
+const liveOf = async (more: object = {}) => store.driver(more).live as InPlaceRestore
 const beside = async () => (await readdir(store.dir)).filter((name) => name !== 'store').sort()
 
 beforeAll(async () => {

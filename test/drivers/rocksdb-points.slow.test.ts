@@ -3,10 +3,10 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
-import { retentionRules } from '../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
@@ -32,7 +32,7 @@ afterEach(async () => {
   await rm(scratch, { recursive: true, force: true })
 })
 const source = (signal?: AbortSignal) =>
-  createSource({ store: repository.store, identityFile: repository.identity.file, ...(signal && { signal }) })
+  createArtifactSource({ store: repository.store, identityFile: repository.identity.file, ...(signal && { signal }) })
 const take = async (more: object = {}, base?: Manifest) =>
   takePoint(store.driver(more), repository, { ...nextRequest(), ...(base && { base, kind: 'incremental' as const }) })
 const restored = async (manifest: Manifest, more: object = {}) => {
@@ -245,12 +245,12 @@ describe('the README of rocksdb', () => {
     const { sources } = parse(block('yaml')) as { sources: Record<string, unknown> }
     const source = sourceSchema.parse(sources['meridian'])
     expect(source).toMatchObject({ driver: 'rocksdb', autoVerify: true, freshness: '48h', sizeLimit: '100GB' })
-    expect(retentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } })
+    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 10 } })
   })
 
   it('a schedule that says how many of its points stay has the word', () => {
     const source = store.config({ schedules: { incremental: { calendar: 'hourly', keepLast: 5 } } })
-    expect(retentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 5 } })
+    expect(resolveRetentionRules(source, 'hot').kinds).toMatchObject({ scheduled: { keepLast: 7 }, incremental: { keepLast: 5 } })
   })
 
   it('restores an incremental point by hand', async () => {

@@ -5,15 +5,15 @@ import { mkdir, mkdtemp, readdir, readFile, rename, rm, writeFile } from 'node:f
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { rocksdbSource } from '../../src/drivers/rocksdb/config.ts'
-import { createRocksdb } from '../../src/drivers/rocksdb/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createRocksdbDriver } from '../../src/drivers/rocksdb/index.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
-describe.each((['ldb', 'ldb-9'] as const).filter(lookUp))('a backup with %s', (name) => {
+describe.each((['ldb', 'ldb-9'] as const).filter(lookUpProgram))('a backup with %s', (name) => {
   const program = findProgram(name)
   let repository: Repository
   let dir: string
@@ -21,7 +21,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUp))('a backup with %s', (n
   const ldb = async (db: string, ...args: string[]) => (await run({ program, args: [`--db=${db}`, ...args] })).stdout
   const driver = (more: object = {}) => {
     const config = rocksdbSource.parse({ driver: 'rocksdb', host: 'here', repository: 'hot', path, programs: { ldb: program }, ...more })
-    return createRocksdb({ config, source: 'orders', steadyMs: 60_000 })
+    return createRocksdbDriver({ config, source: 'orders', steadyMs: 60_000 })
   }
   beforeAll(async () => {
     repository = await openRepository()
@@ -37,7 +37,7 @@ describe.each((['ldb', 'ldb-9'] as const).filter(lookUp))('a backup with %s', (n
 
   async function backUpAndRestore() {
     const manifest = await takePoint(driver(), repository, nextRequest())
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const { target } = await driver().restore(contextFor(), manifest, source, { dir: join(dir, 'scratch') })
     expect(failures(await driver().verify(contextFor(), manifest, target, { depth: 'full', assertions: [] }))).toEqual([])
     return { manifest, copy: target.connection }

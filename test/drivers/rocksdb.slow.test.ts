@@ -1,7 +1,7 @@
 import { appendFile, chmod, mkdtemp, readdir, readFile, rename, rm, stat, truncate, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { digestOfFile } from '../../src/drivers/common/file-digest.ts'
 import { describeDriver, type DriverHarness } from '../conformance/driver.ts'
 import { makeStore } from '../support/rocksdb.ts'
@@ -12,7 +12,7 @@ async function stateOf(folder: string): Promise<string> {
   return (await Promise.all(names.map(async (name) => `${name} ${await digestOfFile(join(folder, name))}`))).join('\n')
 }
 
-const largest = async ({ connection }: Target): Promise<string> => {
+const largest = async ({ connection }: RestoredInstance): Promise<string> => {
   const sizes = await Promise.all(
     (await readdir(connection)).map(async (name) => ({ name, size: (await stat(join(connection, name))).size })),
   )
@@ -20,7 +20,7 @@ const largest = async ({ connection }: Target): Promise<string> => {
 }
 
 /** In the middle of a block of data. */
-async function flip(target: Target): Promise<void> {
+async function flip(target: RestoredInstance): Promise<void> {
   const file = await largest(target)
   const bytes = await readFile(file)
   bytes[50_000] = (bytes[50_000] ?? 0) ^ 0xff
@@ -30,7 +30,7 @@ async function flip(target: Target): Promise<void> {
 async function openHarness(): Promise<DriverHarness> {
   const store = await makeStore()
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
-  const moved = (target: Target) => join(target.dir, 'moved.sst')
+  const moved = (target: RestoredInstance) => join(target.dir, 'moved.sst')
   let name = ''
   let size = 0
   return {

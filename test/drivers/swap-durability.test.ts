@@ -4,9 +4,9 @@ import { type FileHandle, mkdir, mkdtemp, open, realpath, rm, stat } from 'node:
 import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
-import { writeSwapping } from '../../src/drivers/files/target.ts'
-import { swap } from '../../src/drivers/rocksdb/swap.ts'
-import { writeNote } from '../../src/drivers/vault/scratch.ts'
+import { writeSwapJournal } from '../../src/drivers/files/target.ts'
+import { swapStore } from '../../src/drivers/rocksdb/swap.ts'
+import { writeJournal } from '../../src/drivers/vault/scratch.ts'
 
 let dir: string
 /** Each synced path, and which of the folders `store` and `staged` existed at that time. */
@@ -29,12 +29,12 @@ afterEach(async () => {
 it('syncs the journal of a RocksDB swap before the first rename, and each rename before the next step', async () => {
   for (const name of ['store', 'staged']) await mkdir(join(dir, name))
   const made = `staged/${(await stat(join(dir, 'staged'))).ino}`
-  await swap({ path: join(dir, 'store') }, { confirm: '', made, confirmed: async () => {} })
+  await swapStore({ path: join(dir, 'store') }, { confirm: '', made, confirmed: async () => {} })
   expect(syncs).toEqual(['store.restore-under-way.new [store,staged]', '. [store,staged]', '. [staged]', '. [store]', '. [store]'])
 })
 
 it('syncs the journals of the files and Vault drivers', async () => {
-  await writeSwapping(dir, { how: 'rename', kept: 'kept', confirmed: '' })
-  await writeNote(dir, {})
+  await writeSwapJournal(dir, { how: 'rename', kept: 'kept', confirmed: '' })
+  await writeJournal(dir, {})
   expect(syncs).toEqual(['swapping.json.new []', '. []', 'vault.json.new []', '. []'])
 })

@@ -7,9 +7,9 @@ import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
 import { canonicalBytes } from '../../src/catalog/canonical.ts'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { Target, UserAssertion } from '../../src/drivers/driver.ts'
+import type { RestoredInstance, UserDefinedCheck } from '../../src/drivers/driver.ts'
 import { readBundle } from '../../src/drivers/temporal/read-bundle.ts'
-import { CHOICES } from '../../src/drivers/temporal/recreate.ts'
+import { SELECTABLE_PARTS } from '../../src/drivers/temporal/recreate.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { History } from '../../src/temporal/messages.ts'
@@ -167,7 +167,7 @@ describe('replay', () => {
     await writeFile(file, change(await readFile(workflowsPath, 'utf8')))
     return file
   }
-  let target: Target
+  let target: RestoredInstance
   beforeAll(async () => {
     const dir = join(bench.scratch, 'replay')
     const restored = await bench.driver().restore(contextFor(), first, bench.source, { dir })
@@ -177,7 +177,7 @@ describe('replay', () => {
     ])
     return () => bench.driver().destroy({ dir })
   })
-  const verify = (assertions: UserAssertion[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', assertions })
+  const verify = (assertions: UserDefinedCheck[]) => bench.driver().verify(contextFor(), first, target, { depth: 'full', assertions })
   const ask = async (path: string, more: object = {}) =>
     (await verify([{ name: 'replay', replay: { workflowsPath: path, ...more } }])).find(({ name }) => name === 'replay')
 
@@ -222,7 +222,7 @@ describe('the README of temporal', () => {
   })
 
   it('names every part that a restore can be asked for', () => {
-    for (const choice of CHOICES) expect(readme).toContain(`\`${choice}\``)
+    for (const choice of SELECTABLE_PARTS) expect(readme).toContain(`\`${choice}\``)
   })
 
   it('shows an event of a history with nothing but age, zstd, node and the published messages', async () => {

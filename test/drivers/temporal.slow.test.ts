@@ -5,10 +5,10 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { NAMESPACE, workflowsPath } from '../../scripts/sources/temporal.ts'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, RestoreChoice, SourceDriver, Target } from '../../src/drivers/driver.ts'
+import type { InPlaceRestore, DriverRestoreOptions, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { until } from '../../src/process/wait.ts'
-import { placeOf } from '../../src/temporal/namespace-session.ts'
+import { createNamespaceEndpoint } from '../../src/temporal/namespace-session.ts'
 import { contextFor, describeDriver, type DriverHarness, type Tampering } from '../conformance/driver.ts'
 import { openTemporalBench, schedulesOf, type TemporalBench } from '../support/temporal.ts'
 
@@ -21,7 +21,7 @@ beforeAll(async () => {
 })
 afterAll(() => bench?.close())
 
-const on = async (target: Target, work: (connection: Connection, namespace: string) => Promise<unknown>): Promise<void> => {
+const on = async (target: RestoredInstance, work: (connection: Connection, namespace: string) => Promise<unknown>): Promise<void> => {
   const connection = await Connection.connect({ address: target.connection })
   await work(connection, target.database).finally(() => connection.close())
 }
@@ -37,7 +37,7 @@ const untilListed = ({ workflowService }: Connection, namespace: string, count: 
 /** Changes a schedule, and puts back what it was. */
 function schedule(name: string, id: string, red: RegExp, alter: (state: Record<string, unknown>) => void): Tampering {
   let before: object | null | undefined
-  const update = (target: Target, to: object | null | undefined) =>
+  const update = (target: RestoredInstance, to: object | null | undefined) =>
     on(target, ({ workflowService }, namespace) => workflowService.updateSchedule({ namespace, scheduleId: id, schedule: to ?? {} }))
   return {
     name,
@@ -57,7 +57,7 @@ function schedule(name: string, id: string, red: RegExp, alter: (state: Record<s
 
 /** Changes one byte of a file, and puts it back. */
 function file(name: string, part: string, at: number, red: RegExp): Tampering {
-  const flip = async ({ dir }: Target) => {
+  const flip = async ({ dir }: RestoredInstance) => {
     const path = join(dir, 'histories', part)
     const bytes = await readFile(path)
     const index = at < 0 ? bytes.length + at : at
@@ -69,7 +69,7 @@ function file(name: string, part: string, at: number, red: RegExp): Tampering {
 
 function cut(name: string, part: string, red: RegExp): Tampering {
   let whole = Buffer.alloc(0)
-  const path = ({ dir }: Target) => join(dir, 'histories', part)
+  const path = ({ dir }: RestoredInstance) => join(dir, 'histories', part)
   return {
     name,
     red,
@@ -81,7 +81,7 @@ function cut(name: string, part: string, red: RegExp): Tampering {
   }
 }
 
-async function leaks(target: Target): Promise<string[]> {
+async function leaks(target: RestoredInstance): Promise<string[]> {
   const found: string[] = []
   if (!/^127\.0\.0\.1:\d+$/.test(target.connection)) found.push(`it listens on ${target.connection}`)
   await on(target, async ({ workflowService }, namespace) => {
@@ -203,12 +203,12 @@ beforeEach(() => {
 })
 
 const there = (): SourceDriver => bench.driver({ address: other.address, namespace })
-const liveOf = (driver = there()): LiveRestore => driver.live as LiveRestore
+const liveOf = (driver = there()): InPlaceRestore => driver.live as InPlaceRestore
 const looking = () => ({ context: contextFor(), source: bench.source })
-const filling = (choice: RestoreChoice, dir = 'aside') => ({ ...looking(), dir: join(bench.scratch, dir), choice })
+const filling = (choice: DriverRestoreOptions, dir = 'aside') => ({ ...looking(), dir: join(bench.scratch, dir), choice })
 
 /** Staging starts a scratch server, and the swap uses nothing of it. So only one test for each choice of parts sets `staged`. */
-async function restore(choice: RestoreChoice = {}, { staged = false } = {}) {
+async function restore(choice: DriverRestoreOptions = {}, { staged = false } = {}) {
   const live = liveOf()
   const confirm = await live.fingerprint()
   await live.check(point, confirm, choice, looking())
@@ -286,7 +286,7 @@ describe('a restore into a live namespace', () => {
   })
 
   it('a second time, makes again what was lost since the first', async () => {
-    const choice: RestoreChoice = { parts: ['schedules'], mode: 'upsert' }
+    const choice: DriverRestoreOptions = { parts: ['schedules'], mode: 'upsert' }
     await restore(choice, { staged: true })
     await client.schedule.getHandle('campaign').delete()
     await liveOf().swap(point, await liveOf().fingerprint(), undefined, filling(choice, 'again'))
@@ -361,7 +361,7 @@ describe('a source', () => {
       asked.push(reference)
       return `value of ${reference}`
     }
-    const place = placeOf(
+    const place = createNamespaceEndpoint(
       { address: 'cloud:7233', namespace: 'shop', apiKey: 'key', tls: { ca: 'ca', certificate: 'crt', key: 'pem', serverName: 'inner' } },
       { secret },
     )
@@ -374,7 +374,7 @@ describe('a source', () => {
         clientCertPair: { crt: Buffer.from('value of crt'), key: Buffer.from('value of pem') },
       },
     })
-    expect(await placeOf({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options()).toHaveProperty('tls')
-    expect(await placeOf({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty('tls')
+    expect(await createNamespaceEndpoint({ address: 'a:1', namespace: 'b', apiKey: 'key' }, { secret }).options()).toHaveProperty('tls')
+    expect(await createNamespaceEndpoint({ address: 'a:1', namespace: 'b' }, { secret }).options()).not.toHaveProperty('tls')
   })
 })

@@ -15,7 +15,7 @@ import { type MotoServer, startMoto } from '../../scripts/toolbox/moto.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Route53Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { createTraffic, type RecordState } from '../../src/failover/traffic/index.ts'
+import { createDnsProvider, type DnsRecordState } from '../../src/failover/traffic/index.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -57,7 +57,7 @@ const configFor = (record: string, changes: Partial<Route53Config> = {}): Route5
   secretAccessKey: '${env:TEST_R53_SECRET}',
   ...changes,
 })
-const trafficFor = (record: string, changes: Partial<Route53Config> = {}) => createTraffic(configFor(record, changes))
+const trafficFor = (record: string, changes: Partial<Route53Config> = {}) => createDnsProvider(configFor(record, changes))
 const plain = (Type: 'A' | 'AAAA' | 'CNAME', values: string[], TTL = 60) => ({
   Type,
   TTL,
@@ -206,7 +206,7 @@ describe('running twice and meeting others', () => {
   test('a move that runs again changes nothing, still knows what was before, and still waits for INSYNC', async () => {
     const name = await record(plain('A', ['10.0.0.2'], 77))
     const traffic = await trafficFor(name)
-    const previous = JSON.parse(JSON.stringify(await traffic.current({ signal }))) as RecordState
+    const previous = JSON.parse(JSON.stringify(await traffic.current({ signal }))) as DnsRecordState
     await traffic.move(WEST, { signal, previous })
     expect(await traffic.move(WEST, { signal, previous })).toMatchObject({
       changed: false,

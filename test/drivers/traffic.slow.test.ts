@@ -5,9 +5,9 @@ import { type DnsServer, startDns } from '../../scripts/toolbox/dns.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Rfc2136Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { currentAddress } from '../../src/failover/route.ts'
-import { createTraffic, type RecordState, type Traffic } from '../../src/failover/traffic/index.ts'
-import { replace } from '../../src/failover/traffic/nsupdate.ts'
+import { resolveCurrentAddress } from '../../src/failover/route.ts'
+import { createDnsProvider, type DnsRecordState, type DnsProvider } from '../../src/failover/traffic/index.ts'
+import { compareAndSetRecords } from '../../src/failover/traffic/nsupdate.ts'
 import { until } from '../../src/process/wait.ts'
 
 const ZONE = 'example.test'
@@ -41,20 +41,20 @@ const configFor = (record: string, changes: Partial<Rfc2136Config> = {}): Rfc213
   key: key(),
   ...changes,
 })
-const trafficFor = (record: string, changes: Partial<Rfc2136Config> = {}) => createTraffic(configFor(record, changes))
+const trafficFor = (record: string, changes: Partial<Rfc2136Config> = {}) => createDnsProvider(configFor(record, changes))
 const updateServer = () => ({ server: dns.server, zone: ZONE, key: dns.key })
-const state = (record: string, ...sets: RecordState['sets']): RecordState => ({ record, sets })
+const state = (record: string, ...sets: DnsRecordState['sets']): DnsRecordState => ({ record, sets })
 const a = (values: string[], ttl = 30) => ({ type: 'A', ttl, values })
 
 /** A record of its own with these sets, put there behind Holdfast's back. */
-async function record(...sets: RecordState['sets']): Promise<string> {
+async function record(...sets: DnsRecordState['sets']): Promise<string> {
   const name = `db${++names}.${ZONE}`
   await set(name, ...sets)
   return name
 }
-async function set(name: string, ...sets: RecordState['sets']): Promise<void> {
+async function set(name: string, ...sets: DnsRecordState['sets']): Promise<void> {
   const now = await (await trafficFor(name)).current({ signal })
-  expect(await replace(updateServer(), now, sets, signal)).toBe('applied')
+  expect(await compareAndSetRecords(updateServer(), now, sets, signal)).toBe('applied')
 }
 async function failureOf(promise: Promise<unknown>): Promise<HoldfastError> {
   const error = await promise.then(
@@ -78,7 +78,7 @@ describe('a move', () => {
       confirmedBy: [dns.server],
       silent: [],
     })
-    expect(await currentAddress(name, dns.server)).toBe('127.0.0.3')
+    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.3')
     expect(Date.parse(report.oldAnswersUntil)).toBeGreaterThanOrEqual(before + 17_000)
     expect(Date.parse(report.oldAnswersUntil)).toBeLessThanOrEqual(Date.now() + 17_000)
     expect(await traffic.confirm(WEST, { signal })).toEqual({ confirmedBy: [dns.server], silent: [] })
@@ -117,7 +117,7 @@ describe('a move', () => {
     const error = await failureOf((await trafficFor(name)).move({ site: 'west', address: 'db2.example.net' }, { signal }))
     expect(error).toMatchObject({ code: 'SOURCE_UNFIT', object: name })
     expect(error.message).toContain('TXT')
-    expect(await currentAddress(name, dns.server)).toBe('127.0.0.2')
+    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.2')
   })
 
   test('to an alias that the server drops silently puts the address back', async () => {
@@ -133,7 +133,7 @@ describe('a move', () => {
 })
 
 describe('undo', () => {
-  const cases: [string, RecordState['sets']][] = [
+  const cases: [string, DnsRecordState['sets']][] = [
     ['an address with its own TTL', [a(['127.0.0.2'], 299)]],
     ['several addresses of both kinds', [a(['127.0.0.2', '127.0.0.9'], 60), { type: 'AAAA', ttl: 61, values: ['fd00::2'] }]],
     ['an alias', [{ type: 'CNAME', ttl: 120, values: ['db1.example.net.'] }]],
@@ -143,7 +143,7 @@ describe('undo', () => {
     const name = await record(...sets)
     const traffic = await trafficFor(name)
     const { previous, now } = await traffic.move(WEST, { signal })
-    const kept = JSON.parse(JSON.stringify({ previous, now })) as { previous: RecordState; now: RecordState }
+    const kept = JSON.parse(JSON.stringify({ previous, now })) as { previous: DnsRecordState; now: DnsRecordState }
     expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: true, now: state(name, ...sets) })
     expect(await traffic.current({ signal })).toEqual(state(name, ...sets))
     expect(await traffic.undo(kept.previous, { signal, expected: kept.now })).toMatchObject({ changed: false })
@@ -159,7 +159,7 @@ describe('undo', () => {
       object: name,
       retryable: false,
     })
-    expect(await currentAddress(name, dns.server)).toBe('127.0.0.44')
+    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.44')
   })
 })
 
@@ -172,10 +172,10 @@ describe('compare and set', () => {
     const error = await failureOf(traffic.move(WEST, { signal, previous }))
     expect(error).toMatchObject({ code: 'TRAFFIC_CONFLICT', object: name, retryable: false })
     expect(error.message).toContain('127.0.0.44')
-    expect(await currentAddress(name, dns.server)).toBe('127.0.0.44')
+    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.44')
   })
 
-  const stale: [string, RecordState['sets'], RecordState['sets']][] = [
+  const stale: [string, DnsRecordState['sets'], DnsRecordState['sets']][] = [
     ['another address', [a(['127.0.0.2'])], [a(['127.0.0.44'])]],
     ['one address more', [a(['127.0.0.2'])], [a(['127.0.0.2', '127.0.0.44'])]],
     ['an IPv6 address beside', [a(['127.0.0.2'])], [a(['127.0.0.2']), { type: 'AAAA', ttl: 30, values: ['fd00::44'] }]],
@@ -185,7 +185,7 @@ describe('compare and set', () => {
   ]
   test.each(stale)('the server itself refuses the update of a straggler that does not know of %s', async (_, knew, meanwhile) => {
     const name = await record(...meanwhile)
-    expect(await replace(updateServer(), state(name, ...knew), [a(['127.0.0.3'])], signal)).toBe('lost')
+    expect(await compareAndSetRecords(updateServer(), state(name, ...knew), [a(['127.0.0.3'])], signal)).toBe('lost')
     expect(await (await trafficFor(name)).current({ signal })).toEqual(state(name, ...meanwhile))
   })
 })
@@ -205,7 +205,7 @@ describe('several authoritative servers', () => {
       const traffic = await trafficFor(`db.${ZONE}`, { server: primary.server, servers: [secondary.server] })
       const report = await traffic.move(WEST, { signal, timeoutMs: 60_000 })
       expect(report.confirmedBy).toEqual([primary.server, secondary.server])
-      expect(await currentAddress(`db.${ZONE}`, secondary.server)).toBe('127.0.0.3')
+      expect(await resolveCurrentAddress(`db.${ZONE}`, secondary.server)).toBe('127.0.0.3')
     } finally {
       await secondary.stop()
       await primary.stop()
@@ -234,11 +234,11 @@ describe('several authoritative servers', () => {
 })
 
 describe('what goes wrong is named', () => {
-  async function refusal(changes: Partial<Rfc2136Config>): Promise<{ error: HoldfastError; traffic: Traffic }> {
+  async function refusal(changes: Partial<Rfc2136Config>): Promise<{ error: HoldfastError; traffic: DnsProvider }> {
     const name = await record(a(['127.0.0.2']))
     const traffic = await trafficFor(name, changes)
     const error = await failureOf(traffic.move(WEST, { signal }))
-    expect(await currentAddress(name, dns.server)).toBe('127.0.0.2')
+    expect(await resolveCurrentAddress(name, dns.server)).toBe('127.0.0.2')
     return { error, traffic }
   }
 
@@ -264,9 +264,11 @@ describe('what goes wrong is named', () => {
     const traffic = await trafficFor('db.elsewhere.test', { zone: 'elsewhere.test' })
     expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', object: dns.server })
     expect(
-      await failureOf(replace({ ...updateServer(), zone: 'elsewhere.test' }, state('db.elsewhere.test'), [a(['127.0.0.3'])], signal)),
+      await failureOf(
+        compareAndSetRecords({ ...updateServer(), zone: 'elsewhere.test' }, state('db.elsewhere.test'), [a(['127.0.0.3'])], signal),
+      ),
     ).toMatchObject({ code: 'CONFIG_INVALID' })
-    expect(await failureOf(replace(updateServer(), state('db.elsewhere.test'), [a(['127.0.0.3'])], signal))).toMatchObject({
+    expect(await failureOf(compareAndSetRecords(updateServer(), state('db.elsewhere.test'), [a(['127.0.0.3'])], signal))).toMatchObject({
       code: 'CONFIG_INVALID',
     })
   })
@@ -275,7 +277,7 @@ describe('what goes wrong is named', () => {
     const down = `127.0.0.1:${await freePort()}`
     const traffic = await trafficFor(`db.${ZONE}`, { server: down })
     expect(await failureOf(traffic.move(WEST, { signal }))).toMatchObject({ code: 'TRAFFIC_UNCONFIRMED', retryable: true, object: down })
-    expect(await failureOf(replace({ ...updateServer(), server: down }, state(`db.${ZONE}`), [], signal))).toMatchObject({
+    expect(await failureOf(compareAndSetRecords({ ...updateServer(), server: down }, state(`db.${ZONE}`), [], signal))).toMatchObject({
       code: 'TRAFFIC_UNCONFIRMED',
       retryable: true,
     })
@@ -300,7 +302,7 @@ test('the secret is in no process list while an update runs, and a cancelled upd
   // A server that hangs keeps nsupdate running long enough to look.
   process.kill(dns.pid, 'SIGSTOP')
   try {
-    const update = failureOf(replace(updateServer(), state(name, a(['127.0.0.2'])), [a(['127.0.0.3'])], held.signal))
+    const update = failureOf(compareAndSetRecords(updateServer(), state(name, a(['127.0.0.2'])), [a(['127.0.0.3'])], held.signal))
     const running = () => commandLines().filter(({ line, parent }) => parent === process.pid && /(^|\/)nsupdate\0-v\0/.test(line))
     const [nsupdate] = await until(() => (running().length > 0 ? running() : false), {
       timeoutMs: 30_000,

@@ -4,18 +4,18 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { describe, expect, it } from 'vitest'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { startValkey } from '../../scripts/toolbox/valkey.ts'
-import { collect } from '../../src/cli/doctor/finding.ts'
-import { examineTools } from '../../src/cli/doctor/tools.ts'
+import { createDoctorRecorder } from '../../src/cli/doctor/finding.ts'
+import { checkTools } from '../../src/cli/doctor/tools.ts'
 import type { Config } from '../../src/config/schema.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, describeDriver, failures, nextRequest, openRepository, takePoint } from '../conformance/driver.ts'
 import { openHarness } from '../support/redis-harness.ts'
 import { ask, contentsOf, fillRedis, redisConfig, redisDriver } from '../support/redis.ts'
 
-const PROGRAMS = (['valkey-8', 'valkey-server'] as const).filter(lookUp)
+const PROGRAMS = (['valkey-8', 'valkey-server'] as const).filter(lookUpProgram)
 
 describe.each(PROGRAMS)('%s', (program) => {
   // Its check program is the server by another name.
@@ -30,9 +30,9 @@ describe.each(PROGRAMS)('%s', (program) => {
 
   it('has programs that doctor accepts, unlike a check program that only fails', async () => {
     const failed = async (checkRdb: string) => {
-      const findings = collect('tools')
+      const findings = createDoctorRecorder('tools')
       const sources = { cache: redisConfig('redis://127.0.0.1', tmpdir(), { programs: { ...programs, checkRdb } }) }
-      await examineTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, findings)
+      await checkTools({ sources, repositories: {}, failoverGroups: {}, applications: {} } as unknown as Config, findings)
       return findings.all.filter(({ ok }) => !ok).map(({ object }) => object)
     }
     expect([await failed(programs.checkRdb), await failed('false')]).toEqual([[], ['false']])
@@ -49,12 +49,12 @@ describe.each(PROGRAMS)('%s', (program) => {
       const manifest = await takePoint(driver, repository, nextRequest())
       expect(manifest.versions).toMatchObject({ valkey: expect.stringMatching(/^(8\.1|9\.)/) })
       await ask(server.url, 'FLUSHALL')
-      const live = driver.live as LiveRestore
+      const live = driver.live as InPlaceRestore
       const confirm = await live.fingerprint()
       const redis = await redisDriver(redisConfig(server.url, dir))
       await expect(redis.live?.check(manifest, confirm)).rejects.toThrow(/the live server is valkey .* is redis/)
       await live.check(manifest, confirm)
-      const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+      const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
       const place = { dir: join(dir, 'restore-1'), choice: {} }
       const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
       const swapped = await live.swap(manifest, confirm, oid, { context: contextFor(), source, ...place })

@@ -7,9 +7,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import type { Manifest } from '../../src/core/records.ts'
-import type { LiveRestore } from '../../src/drivers/driver.ts'
-import { writeNote } from '../../src/drivers/vault/scratch.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { InPlaceRestore } from '../../src/drivers/driver.ts'
+import { writeJournal } from '../../src/drivers/vault/scratch.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { ask, backupToken, type Filled, fillVault, openVault, unseal, VAULTS, vaultConfig, vaultDriver } from '../support/vault.ts'
 
@@ -56,8 +56,8 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
   }
 
   async function stage(url: string, more: Record<string, unknown> = {}) {
-    const live = (await vaultDriver(vaultConfig(url, token, more))).live as LiveRestore
-    const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+    const live = (await vaultDriver(vaultConfig(url, token, more))).live as InPlaceRestore
+    const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
     const place = { dir: join(dir, crypto.randomUUID()), choice: {} }
     const confirm = await live.fingerprint()
     const { oid } = await live.restoreAside(contextFor(), manifest, source, place)
@@ -88,7 +88,7 @@ describe.each(VAULTS)('a restore in place of %s', (program) => {
 
   it('does not take a sealed server for the result of an attempt that sent nothing', async () => {
     const staged = await stage(active.url)
-    await writeNote(staged.dir, { url: active.url })
+    await writeJournal(staged.dir, { url: active.url })
     await ask(active.url, active.rootToken, 'PUT', 'sys/seal')
     onTestFinished(async () => void (await unseal(active.url, active.keys)))
     await expect(staged.commit()).rejects.toMatchObject({ code: 'VERIFY_FAILED', retryable: false })

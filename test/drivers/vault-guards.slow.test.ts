@@ -8,8 +8,8 @@ import { parse } from 'yaml'
 import { sourceSchema } from '../../src/config/schema.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { factsOfFile } from '../../src/drivers/vault/archive.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { validateSnapshotFile } from '../../src/drivers/vault/archive.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { pack, sumsOf } from '../support/stand-ins/vault/archive.ts'
@@ -56,7 +56,7 @@ describe('a Vault', () => {
     await Promise.all([source?.stop(), other?.stop()])
     for (const one of [dir, repository?.dir]) if (one) await rm(one, { recursive: true, force: true })
   })
-  const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+  const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const over = async (on: SourceDriver, mode?: 'replace') => {
     const place = { dir: join(dir, crypto.randomUUID()), choice: mode ? { mode } : {} }
     const confirm = (await on.live?.fingerprint()) ?? ''
@@ -171,14 +171,19 @@ describe('a raft snapshot', () => {
   const whole = () => pack({ 'meta.json': META, 'state.bin': STATE, SHA256SUMS: SUMS, 'SHA256SUMS.sealed': Buffer.from('sealed') })
 
   it('that is whole gives its index, its term and its sums', async () => {
-    expect(await factsOfFile(await written(whole()))).toMatchObject({ index: 7, term: 2, servers: 'a:8201', 'state bytes': 300_000 })
+    expect(await validateSnapshotFile(await written(whole()))).toMatchObject({
+      index: 7,
+      term: 2,
+      servers: 'a:8201',
+      'state bytes': 300_000,
+    })
   })
 
   it('with a member that has not the checksum written beside it is damaged, whatever gzip says', async () => {
     const other = Buffer.from(STATE)
     other[1000] = 0
     const bytes = pack({ 'meta.json': META, 'state.bin': other, SHA256SUMS: SUMS })
-    await expect(factsOfFile(await written(bytes))).rejects.toMatchObject({
+    await expect(validateSnapshotFile(await written(bytes))).rejects.toMatchObject({
       code: 'INTEGRITY',
       message: expect.stringMatching(/the SHA-256 of state\.bin is wrong/),
     })
@@ -193,7 +198,7 @@ describe('a raft snapshot', () => {
       Buffer.from('{"errors":["internal error"]}'),
       Buffer.alloc(0),
     ]
-    for (const bytes of bad) await expect(factsOfFile(await written(bytes))).rejects.toMatchObject({ code: 'INTEGRITY' })
+    for (const bytes of bad) await expect(validateSnapshotFile(await written(bytes))).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
   it('is opened and checked by hand as the README says', async () => {

@@ -7,7 +7,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, failures, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import {
   ask,
@@ -45,7 +45,7 @@ describe.each(VAULTS.filter((program) => program !== 'stand-in'))('the scratch s
   const driverWith = (more: object = {}, url = source.url) =>
     vaultDriver(vaultConfig(url, source.rootToken, { scratch: { ...scratchFor(source, scratch), ...more } }))
   const take = async () => takePoint(await driverWith(), repository, nextRequest())
-  const artifacts = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+  const artifacts = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const verified = async (driver: SourceDriver, manifest: Manifest) => {
     const place = join(dir, crypto.randomUUID())
     const { target } = await driver.restore(contextFor(), manifest, artifacts(), { dir: place })

@@ -4,9 +4,9 @@ import { userInfo } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { findServer } from '../../src/cli/init/find-server.ts'
-import type { DoctorFinding } from '../../src/cli/doctor/finding.ts'
+import type { DoctorCheck } from '../../src/cli/doctor/finding.ts'
 import { answer, refusal } from '../support/cli.ts'
 
 const PASSWORD = `it's a \\secret`
@@ -22,7 +22,7 @@ let root: string
 let config: string
 let count = 0
 beforeAll(async () => {
-  root = await reachableFolder('holdfast-init-')
+  root = await createAccessibleTempDir('holdfast-init-')
   cluster = await createCluster({ dbname: 'orders' })
   await writeFile(join(cluster.dataDir, 'pg_hba.conf'), `${HBA.join('\n')}\n`)
   await cluster.query('select pg_reload_conf()')
@@ -68,7 +68,7 @@ describe('holdfast init', () => {
     expect(await readFile(config, 'utf8')).not.toContain('secret"')
     expect((await stat(done.passwordFile)).mode & 0o777).toBe(0o600)
     const checked = ['secrets', 'sources', 'servers'].flatMap((area) => ['--only', area])
-    const { findings } = await answer<{ findings: DoctorFinding[] }>(['doctor', ...checked, '--config', config], 3)
+    const { findings } = await answer<{ findings: DoctorCheck[] }>(['doctor', ...checked, '--config', config], 3)
     // The role is no superuser, on purpose.
     expect(findings.filter(({ ok }) => !ok).map(({ name }) => name)).toEqual(['role passwords', 'role passwords'])
     expect(findings.find(({ area, name }) => area === 'servers' && name === 'versions')?.detail).toMatch(
@@ -78,7 +78,7 @@ describe('holdfast init', () => {
 
   it('doctor names a database that was created later and has no source, until it is told to ignore it', async () => {
     await answer(['init', '--connection', url('backup', PASSWORD), '--config', config])
-    const doctor = (code: number) => answer<{ findings: DoctorFinding[] }>(['doctor', '--only', 'servers', '--config', config], code)
+    const doctor = (code: number) => answer<{ findings: DoctorCheck[] }>(['doctor', '--only', 'servers', '--config', config], code)
     await cluster.query('create database later')
     try {
       expect((await doctor(3)).findings.filter(({ ok }) => !ok)).toMatchObject([{ detail: 'no source backs up later' }])

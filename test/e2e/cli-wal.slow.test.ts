@@ -4,7 +4,7 @@ import { copyFile, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { type Cluster, OS_USER, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { startSsh } from '../../scripts/toolbox/ssh.ts'
 import { run } from '../../src/process/run.ts'
@@ -34,7 +34,7 @@ interface Place {
 }
 
 async function onFolder(): Promise<Place & { store: string }> {
-  const root = await reachableFolder('holdfast-ship-')
+  const root = await createAccessibleTempDir('holdfast-ship-')
   const store = join(root, 'store')
   await mkdir(store)
   await giveToPostgres(store)
@@ -42,7 +42,7 @@ async function onFolder(): Promise<Place & { store: string }> {
 }
 
 async function onS3(): Promise<Place & { server: S3Server }> {
-  const root = await reachableFolder('holdfast-ship-')
+  const root = await createAccessibleTempDir('holdfast-ship-')
   // Its certificate stays when it stops.
   const server = await startS3({ dir: join(root, 's3') })
   await server.createBucket('backups')
@@ -56,7 +56,7 @@ async function onS3(): Promise<Place & { server: S3Server }> {
 }
 
 async function onSsh(): Promise<Place> {
-  const root = await reachableFolder('holdfast-ship-')
+  const root = await createAccessibleTempDir('holdfast-ship-')
   const { pid: _, stop, ...server } = await startSsh({ dir: join(root, 'etc') })
   const path = join(root, 'store')
   await mkdir(path)
@@ -120,7 +120,7 @@ it.each([
     await rm(place.root, { recursive: true, force: true, maxRetries: 5 })
   })
   const [old, kept, absent] = ['000000010000000000000001', '000000010000000000000002', '000000010000000000000003'] as const
-  const dir = await postgresFolder(join(place.root, 'pg_wal'))
+  const dir = await createPostgresDir(join(place.root, 'pg_wal'))
   const segment = randomBytes(16 * MIB)
   await writeFile(join(dir, old), Buffer.alloc(segment.length))
   await writeFile(join(dir, kept), segment)

@@ -2,10 +2,10 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
-import type { Configuration } from '../../scripts/quickstart/config-text.ts'
+import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
 import { type Cleanup, createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
-import { findProgram, lookUp } from '../../scripts/toolbox/find.ts'
-import { postgresCommand, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { findProgram, lookUpProgram } from '../../scripts/toolbox/find.ts'
+import { postgresCommand, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { unlinkShortPath } from '../../src/drivers/common/short-path.ts'
 import { withClient } from '../support/session.ts'
 import { run } from '../../src/process/run.ts'
@@ -38,7 +38,7 @@ interface Finding {
 const doctor = async (code: number, ...args: string[]) => (await ask<{ findings: Finding[] }>(code, 'doctor', ...args)).findings
 
 /** Moves every time of day twelve hours ahead, so that no scheduled backup or verification starts during the tests. */
-function postponeSchedules(config: Configuration): void {
+function postponeSchedules(config: AdjustableConfig): void {
   const later = `${String((new Date().getUTCHours() + 12) % 24).padStart(2, '0')}:00`
   for (const { schedules } of Object.values(config.sources) as { schedules: Record<string, { calendar: string }> }[])
     for (const schedule of Object.values(schedules)) schedule.calendar = schedule.calendar.replace(/\d\d:\d\d/, later)
@@ -47,7 +47,7 @@ function postponeSchedules(config: Configuration): void {
 beforeAll(async () => {
   cleanup = createCleanup()
   stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: postponeSchedules })
-  out = await reachableFolder('holdfast-cli-')
+  out = await createAccessibleTempDir('holdfast-cli-')
   await stack.pair.primary.query(
     'create table writes (id bigint primary key, note text not null); insert into writes select n, n::text from generate_series(1, 1000) n',
   )
@@ -100,7 +100,7 @@ describe('doctor and apply', { timeout: 300_000 }, () => {
 
   it('doctor is content with Temporal then, with every queue served, and says what the store does not keep', async () => {
     // SeaweedFS, where the machine has no versitygw, takes uploads whose checksum is wrong.
-    const strict = lookUp('versitygw') !== undefined
+    const strict = lookUpProgram('versitygw') !== undefined
     const findings = await doctor(strict ? 0 : 3, '--only', 'temporal', '--only', 'repositories')
     const lacking = findings.filter(({ ok }) => !ok)
     expect(lacking.map(({ area }) => area)).toEqual(lacking.map(() => 'repositories'))

@@ -4,9 +4,9 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import pg from 'pg'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { makeKeys } from '../../scripts/compose/keys.ts'
+import { generateSampleKeys } from '../../scripts/compose/keys.ts'
 import { freePortOn } from '../../scripts/toolbox/ports.ts'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { type Daemon, startDaemon } from '../../src/process/daemon.ts'
@@ -23,9 +23,9 @@ let s3: S3Server
 const started: Daemon[] = []
 
 beforeAll(async () => {
-  dir = await reachableFolder('holdfast-compose-')
+  dir = await createAccessibleTempDir('holdfast-compose-')
   await mkdir(join(dir, 'keys'), { mode: 0o711 })
-  keys = await makeKeys(join(dir, 'keys'))
+  keys = await generateSampleKeys(join(dir, 'keys'))
   port = await freePortOn(Object.values(addresses))
   const secret = (name: string) => readFile(join(keys, name), 'utf8')
   s3 = await startS3({
@@ -85,7 +85,7 @@ test('keys are made once, whole, readable by nobody else, and the configuration 
   const text = await readFile(join(keys, 'holdfast.yaml'), 'utf8')
   for (const name of ['pg-password', 's3-secret-key']) expect(text).not.toContain(await readFile(join(keys, name), 'utf8'))
   const before = await readFile(join(keys, 'identity.txt'), 'utf8')
-  await makeKeys(join(dir, 'keys'))
+  await generateSampleKeys(join(dir, 'keys'))
   expect(await readFile(join(keys, 'identity.txt'), 'utf8')).toBe(before)
 })
 

@@ -1,6 +1,6 @@
 /** The main path on a real PostgreSQL failover group with S3 and DNS: backup by the command line, failover and failback. */
 import { afterAll, beforeAll, expect, test, vi } from 'vitest'
-import { resultOf } from '../../scripts/quickstart/session.ts'
+import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs } from '../../scripts/quickstart/steps-failover.ts'
 import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
@@ -31,7 +31,7 @@ async function runApproved<Report>(type: string, input: object = {}): Promise<Re
   const args = [{ group: 'shop', reason: 'maintenance', requestedBy: 'ana', ...input }]
   const handle = await stack.client.workflow.start(type, { taskQueue: 'holdfast', workflowId: type, args })
   await approveAs(handle, 'bo', 'the plan is correct')
-  return resultOf<Report>(handle)
+  return awaitUnattendedResult<Report>(handle)
 }
 
 async function expectRoles(primary: PairSite, standby: PairSite, rowId: number): Promise<void> {

@@ -14,7 +14,7 @@ import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { createToken } from '../../src/access/tokens.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { until } from '../../src/process/wait.ts'
-import { startPage } from '../../src/web/serve.ts'
+import { startWebServer } from '../../src/web/serve.ts'
 import { openServices } from '../../workers/services.ts'
 import { holdfast } from '../support/cli.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
@@ -113,7 +113,7 @@ it('backup, show, the confirmation, the page, the API and MCP name a file that w
 
   const config = await loadConfig(await configOf('docs'))
   const headers = { authorization: `Bearer ${await createToken(config.access.tokensFile, { name: 'vi', role: 'viewer' })}` }
-  const page = await startPage({ services: openServices(config), config, port: 0 })
+  const page = await startWebServer({ services: openServices(config), config, port: 0 })
   onTestFinished(() => page.stop())
   for (const path of ['/sources/docs', `/api/v1/admin/backups/docs/${id}`])
     expect(await (await fetch(`${page.url}${path}`, { headers })).text(), path).toEqual(named)

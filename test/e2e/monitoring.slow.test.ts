@@ -7,7 +7,7 @@ import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { stringify } from 'yaml'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { type MonitoringServer, startAlertmanager, startPrometheus } from '../../scripts/toolbox/prometheus.ts'
 import { until } from '../../src/process/wait.ts'
@@ -15,7 +15,7 @@ import { createFolderStore } from '../../src/storage/folder.ts'
 import { addPoint, SIGNING } from '../support/catalog.ts'
 import { interrupt } from '../support/cli.ts'
 
-const missing = !lookUp('prometheus') || !lookUp('prometheus-alertmanager')
+const missing = !lookUpProgram('prometheus') || !lookUpProgram('prometheus-alertmanager')
 
 interface Alert {
   status: string

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { fillShop } from '../support/shop.ts'
@@ -16,7 +16,7 @@ const CONNECTION = "'postgres://backup:secret@127.0.0.1:5432/'"
 let cluster: Cluster
 let dir: string
 beforeAll(async () => {
-  dir = await reachableFolder('holdfast-own-')
+  dir = await createAccessibleTempDir('holdfast-own-')
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
   await cluster.query(`create role backup login bypassrls password 'secret' in role pg_read_all_data`)

@@ -6,12 +6,12 @@ import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { flagsOf } from '../../scripts/node-flags.mjs'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { type Cluster, createCluster, OS_USER, postgresFolder, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, OS_USER, createPostgresDir, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from '../../src/cli/doctor/grants.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { VERSION } from '../../src/core/version.ts'
 import { type Client, formatConnection, parseConnection, withClient } from '../../src/drivers/postgres-common/connect.ts'
-import { archiveHealth, explainArchive } from '../../src/drivers/postgres-physical/archive-health.ts'
+import { fetchArchiveHealth, checkArchiveHealth } from '../../src/drivers/postgres-physical/archive-health.ts'
 import { run } from '../../src/process/run.ts'
 
 const PAGE = readFileSync(new URL('../../docs/pair.md', import.meta.url), 'utf8')
@@ -27,7 +27,7 @@ let cluster: Cluster
 let dir: string
 
 beforeAll(async () => {
-  dir = await reachableFolder('holdfast-page-')
+  dir = await createAccessibleTempDir('holdfast-page-')
   cluster = await createCluster({ dbname: 'shop' })
   await cluster.query('create table orders (id int primary key)', 'shop')
   await cluster.query(block('sql', 'create role repl'), 'shop')
@@ -81,7 +81,7 @@ test('PostgreSQL starts with the settings, and its archive is found as it should
   await appendFile(conf, block('ini', 'archive_command').replace("listen_addresses = '*'", ''))
   await cluster.stop()
   await cluster.start()
-  const findings = explainArchive(await archiveHealth(cluster.connection('shop')), { command: 'unused', rpoSeconds: 300 })
+  const findings = checkArchiveHealth(await fetchArchiveHealth(cluster.connection('shop')), { command: 'unused', rpoSeconds: 300 })
   await writeFile(conf, before)
   const ofSettings = findings.filter(({ name }) => ['wal_level', 'archive_mode', 'archive_command', 'archive_timeout'].includes(name))
   expect(ofSettings.map(({ ok }) => ok)).toEqual([true, true, true, true])
@@ -89,7 +89,7 @@ test('PostgreSQL starts with the settings, and its archive is found as it should
 
 test('pgBackRest knows every option of its configuration', async () => {
   const file = join(dir, 'pgbackrest.conf')
-  const folder = await postgresFolder(join(dir, 'log'))
+  const folder = await createPostgresDir(join(dir, 'log'))
   // Its store is not asked: what is unknown is told of before.
   const local = block('ini', '[shop]')
     .replace(/^(repo1-s3-endpoint)=.*$/m, `$1=127.0.0.1`)

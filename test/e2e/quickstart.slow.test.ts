@@ -2,7 +2,7 @@ import { spawn } from 'node:child_process'
 import { chmod, mkdtemp, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, test } from 'vitest'
-import type { Report } from '../../scripts/quickstart/report.ts'
+import type { QuickstartReport } from '../../scripts/quickstart/report.ts'
 
 const MAIN = join(import.meta.dirname, '../../scripts/quickstart/main.ts')
 // On a disk, as anybody's: its clients write as fast as it answers, which in memory takes all that the machine has.
@@ -49,7 +49,7 @@ test('the quickstart proves two backups, recovers from a mistake, loses what it 
   const { code, output } = await quickstart(['--scale', '1', '--json', file])
   expect(output).toContain('Everything passed.')
   expect(code).toBe(0)
-  const report = JSON.parse(await readFile(file, 'utf8')) as Required<Report>
+  const report = JSON.parse(await readFile(file, 'utf8')) as Required<QuickstartReport>
   await rm(file)
   expect(report.steps.every((step) => step.ok)).toBe(true)
   // The last step looks for the run's own folder, processes and shared memory.

@@ -6,7 +6,7 @@ import { startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import { openRocksdb, storeContents } from '../../scripts/sources/rocksdb.ts'
 import type { OpenSample } from '../../scripts/sources/sample.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import type { AdoptResult, BackupResult } from '../../src/contract/results.ts'
+import type { ImportResult, BackupResult } from '../../src/contract/results.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { run } from '../../src/process/run.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
@@ -63,7 +63,7 @@ describe('adopt', { timeout: 300_000 }, () => {
   })
 
   it('makes points whose ids are of the time when they were taken, signed like all others', async () => {
-    const done = await cli<AdoptResult>('import', 'legacy', backups())
+    const done = await cli<ImportResult>('import', 'legacy', backups())
     expect(done.adopted.map(({ id }) => id)).toEqual(['20251017_020000_adopted', '20251018_020000_adopted'])
     expect(done).toMatchObject({ already: 0, leftCount: 1, left: [{ from: join(backups(), 'half'), broken: false }] })
     const { manifest } = await cli<{ manifest: Manifest }>('show', 'legacy', '20251018_020000_adopted')

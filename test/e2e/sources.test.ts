@@ -4,7 +4,7 @@ import { dirname, join } from 'node:path'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SAMPLES } from '../../scripts/sources/samples.ts'
-import { tellStory } from '../../scripts/sources/story.ts'
+import { runRestoreScenario } from '../../scripts/sources/story.ts'
 import { openSourceStack, type SourceStack } from '../support/source-stack.ts'
 import { STAND_INS } from '../support/sources/index.ts'
 
@@ -29,7 +29,7 @@ describe.concurrent('at the same time as all others', { timeout: 600_000 }, () =
     const sample = stack.samples[name]
     if (!sample) throw new Error(`no sample ${name}`)
     const { driver } = sample
-    expect(await tellStory(stack.run, name, sample)).toMatchObject({ source: name, driver, proof: true, restoredEqual: true })
+    expect(await runRestoreScenario(stack.run, name, sample)).toMatchObject({ source: name, driver, proof: true, restoredEqual: true })
     expect(await sample.leftovers()).toEqual([])
   })
 })

@@ -4,9 +4,9 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SAMPLES } from '../../scripts/sources/samples.ts'
 import type { OpenSample } from '../../scripts/sources/sample.ts'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
-import type { Outside } from '../../src/cli/doctor/bare.ts'
+import type { RecoveryPrerequisite } from '../../src/cli/doctor/bare.ts'
 import type { SetRecord } from '../../src/core/sets.ts'
 import { answer, holdfast, refusal } from '../support/cli.ts'
 import { lostCluster } from '../support/lost-cluster.ts'
@@ -45,7 +45,7 @@ describe('a set of sources', { timeout: 600_000 }, () => {
   let taken: string
 
   beforeAll(async () => {
-    home = await reachableFolder('hfh-')
+    home = await createAccessibleTempDir('hfh-')
     s3 = await startS3()
     await s3.createBucket('wal')
     const shop = lostCluster(s3, join(home, 'pgbackrest'), { provided: false })
@@ -87,7 +87,7 @@ describe('a set of sources', { timeout: 600_000 }, () => {
     expect(await contents()).not.toEqual(before)
     const config = ['--config', stack.configFile]
     const said = await holdfast([...config, '--json', 'doctor', '--bare'])
-    const outside = JSON.parse(said.stdout) as Outside[]
+    const outside = JSON.parse(said.stdout) as RecoveryPrerequisite[]
     expect(outside.filter(({ here, what }) => here === false && what !== 'secret')).toEqual([])
     expect(outside.map(({ what }) => what)).toEqual(expect.arrayContaining(['key', 'repository', 'program', 'service']))
 

@@ -1,5 +1,5 @@
 /** A run of `notify` that has something to tell. */
-import type { Watch } from '../../src/contract/notify.ts'
+import type { NotifyState } from '../../src/contract/notify.ts'
 import { refused } from '../support/workflows/source.ts'
 import type { Scenario } from './scenarios.ts'
 
@@ -8,7 +8,7 @@ export function notification(): Scenario {
   const at = '2026-01-15T12:00:00.000Z'
   const thread = { id: 'source/orders', key: 'abc', severity: 'P1', title: 'orders: the last backup failed', openedAt: at }
   const text = { what: 'orders: the last backup failed: the disk is full.' }
-  const watch: Watch = {
+  const watch: NotifyState = {
     ...{ since: at, ended: {}, pinged: {}, unsent: [] },
     threads: [{ ...thread, severity: 'P1', text, state: 'failing', since: at, told: {} }],
   }

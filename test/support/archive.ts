@@ -4,7 +4,7 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { Store } from '../../src/storage/store.ts'
-import type { WritingArchive } from '../../src/wal/push.ts'
+import type { WritableWalArchive } from '../../src/wal/push.ts'
 import { type Identity, makeIdentity } from './age.ts'
 import { signer, verifier } from './catalog.ts'
 
@@ -14,7 +14,7 @@ export interface ArchiveUnderTest {
   dir: string
   identity: Identity
   /** The archive, in this store; `name` is `shop` where nothing else is said. */
-  on(store: Store, name?: string): WritingArchive & { identityFile: string }
+  on(store: Store, name?: string): WritableWalArchive & { identityFile: string }
   /** A file of that name: one of its own folder, with these bytes or such of a segment. */
   file(name: string, body?: Buffer | string): Promise<string>
   destroy(): Promise<void>

@@ -1,15 +1,15 @@
 /** A real cluster that ships its log with `holdfast wal-push`, and the driver that backs it up with PostgreSQL's own programs. */
 import { mkdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Cluster, type ClusterOptions, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, type ClusterOptions, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
 import { basebackupSource } from '../../src/drivers/postgres-basebackup/config.ts'
 import { createDriver } from '../../src/drivers/postgres-basebackup/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
-import { openArchive } from '../../workers/open-archive.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
+import { openWalArchive } from '../../workers/open-archive.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { callService, pgService } from './pg-service.ts'
 import { dropTemplates } from './physical.ts'
@@ -37,7 +37,7 @@ export interface BasebackupOptions extends Pick<ClusterOptions, 'version' | 'set
 /** WAL segments have 1 MB unless `initdb` is given. Each archived segment starts a Node process, so write little. */
 export async function createBasebackupSource({ keepTemplates, settings, ...options }: BasebackupOptions = {}): Promise<BasebackupSource> {
   // As long as the folder of a container's volume: no socket of a restored instance fits below it.
-  const root = await reachableFolder('holdfast-basebackup-test-of-long-paths-')
+  const root = await createAccessibleTempDir('holdfast-basebackup-test-of-long-paths-')
   const store = join(root, 'store')
   await mkdir(store)
   await giveToPostgres(store)
@@ -68,11 +68,11 @@ export async function createBasebackupSource({ keepTemplates, settings, ...optio
     source: 'orders',
     connection: async () => cluster.connection(),
     secret: async (reference) => reference,
-    archive: (name, options) => openArchive(configuration, name, options),
+    archive: (name, options) => openWalArchive(configuration, name, options),
     orchestrator: { address: '127.0.0.1:7233', namespace: 'default' },
   })
   const repository = await openRepository()
-  const artifacts = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const artifacts = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const scratches: string[] = []
   return {
     ...{ root, store, cluster, driver, repository, artifacts },

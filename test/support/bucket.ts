@@ -3,13 +3,20 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DeleteBucketCommand, DeleteObjectCommand, GetObjectCommand, ListObjectVersionsCommand, type S3Client } from '@aws-sdk/client-s3'
-import { type Access, bucketContents, clientOf, fillBucket, openUploads, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
+import {
+  type BucketAccess,
+  bucketContents,
+  createShopClient,
+  fillBucket,
+  listOpenUploads,
+  SHOP_BUCKET,
+} from '../../scripts/sources/bucket.ts'
 import { startS3 } from '../../scripts/toolbox/s3.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucket } from '../../src/drivers/bucket/index.ts'
+import { createBucketDriver } from '../../src/drivers/bucket/index.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { RestoreChoice, SourceDriver } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { DriverRestoreOptions, SourceDriver } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, openRepository } from '../conformance/driver.ts'
 
 export interface Shop {
@@ -26,7 +33,7 @@ export interface Shop {
   close(): Promise<void>
 }
 
-export function driverOn(access: Access, more: object): SourceDriver {
+export function driverOn(access: BucketAccess, more: object): SourceDriver {
   const { endpoint, caFile, ...keys } = access
   const config = bucketSource.parse({
     driver: 'bucket',
@@ -41,11 +48,11 @@ export function driverOn(access: Access, more: object): SourceDriver {
   })
   // Another reference to the same value is, to a driver, another key.
   const secret = async (reference: string) => keys[reference.replace('other ', '') as keyof typeof keys]
-  return createBucket({ config, wiring: { source: 'orders', secret } })
+  return createBucketDriver({ config, wiring: { source: 'orders', secret } })
 }
 
 interface Stage {
-  access: Access
+  access: BucketAccess
   createBucket(name: string): Promise<void>
   stop(): Promise<void>
 }
@@ -63,7 +70,7 @@ async function realServer(): Promise<Stage> {
 export async function openShop(photos = 12): Promise<Shop> {
   const { access, createBucket, stop } = await realServer()
   await createBucket(SHOP_BUCKET)
-  const client = clientOf(access)
+  const client = createShopClient(access)
   // Larger than a pack, and than the 1 MiB up to which the driver reads an object into memory.
   await fillBucket(client, { photos, largeBytes: 1_100_000 })
   const scratchRoot = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
@@ -75,7 +82,7 @@ export async function openShop(photos = 12): Promise<Shop> {
       (await (await client.send(new GetObjectCommand({ Bucket, Key }))).Body?.transformToString()) ?? '',
     createBucket,
     removeBucket: (name) => removeBucket(client, name),
-    leftovers: () => openUploads(client),
+    leftovers: () => listOpenUploads(client),
     scratchRoot,
     async close() {
       client.destroy()
@@ -97,15 +104,15 @@ async function removeBucket(client: S3Client, Bucket: string): Promise<number> {
 export async function openBench(photos?: number) {
   const shop = await openShop(photos)
   const repository = await openRepository()
-  const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
-  const place = (name: string, choice: RestoreChoice = {}) => ({ dir: join(shop.scratchRoot, name), choice })
+  const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
+  const place = (name: string, choice: DriverRestoreOptions = {}) => ({ dir: join(shop.scratchRoot, name), choice })
   return {
     shop,
     repository,
     source,
     place,
     /** As the workflow does it. */
-    async restoreLive({ live }: SourceDriver, manifest: Manifest, choice: RestoreChoice = {}) {
+    async restoreLive({ live }: SourceDriver, manifest: Manifest, choice: DriverRestoreOptions = {}) {
       if (!live) throw new Error('no live restore')
       const confirm = await live.fingerprint(choice)
       await live.check(manifest, confirm, choice)

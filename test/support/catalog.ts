@@ -1,11 +1,11 @@
 /** A catalogue with keys of its own, and points to put into it. */
 import { createCatalog, type Catalog } from '../../src/catalog/catalog.ts'
-import { digestOf } from '../../src/catalog/canonical.ts'
+import { blake3Hex } from '../../src/catalog/canonical.ts'
 import { dataPrefix } from '../../src/catalog/keys.ts'
 import { createSigner, createVerifier, generateSigningKey } from '../../src/catalog/signing.ts'
 import { parsePointId } from '../../src/core/ids.ts'
-import type { Artifact, Manifest, Proof } from '../../src/core/records.ts'
-import { crc32Of } from '../../src/storage/crc.ts'
+import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
+import { computeCrc32 } from '../../src/storage/crc.ts'
 import type { Store } from '../../src/storage/store.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }
@@ -36,8 +36,8 @@ export async function putArtifact(
     role: part,
     required: true,
     storedBytes: body.length,
-    blake3: digestOf(body),
-    storeChecksum: { algorithm: 'crc32', value: crc32Of(body) },
+    blake3: blake3Hex(body),
+    storeChecksum: { algorithm: 'crc32', value: computeCrc32(body) },
     compression: 'zstd',
     encryption: 'age',
   }
@@ -81,7 +81,7 @@ export async function addPoint(store: Store, id: string, more: Partial<Manifest>
   return manifest
 }
 
-export function proofOf(manifest: Manifest, digest: string, more: Partial<Proof> = {}): Proof {
+export function proofOf(manifest: Manifest, digest: string, more: Partial<VerificationRecord> = {}): VerificationRecord {
   const at = '2026-01-02T03:04:05.678Z'
   return {
     format: 'holdfast/v1',

@@ -3,7 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { type CopyBackOrder, copyTablesBack } from '../../src/copy-back/copy-back.ts'
+import { type CopyTablesOptions, copyTablesBack } from '../../src/copy-back/copy-back.ts'
 import { previewTables } from '../../src/copy-back/preview.ts'
 
 export let cluster: Cluster
@@ -31,13 +31,13 @@ export async function mistake(before: string, after: string): Promise<void> {
 
 export const newReceipt = (): string => join(cluster.socketDir, randomUUID())
 
-const orderOf = (tables: string[], more: Partial<CopyBackOrder> = {}): CopyBackOrder => ({
+const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyTablesOptions => ({
   ...{ restored: cluster.connection('copy'), live: async () => cluster.connection('live'), suffix: '0a1b2c', tables, triggers: true },
   ...{ signal: new AbortController().signal, receipt: newReceipt(), beforeCommit: async () => {}, ...more },
 })
 
-export const copyBack = (tables: string | string[], more?: Partial<CopyBackOrder>) => copyTablesBack(orderOf([tables].flat(), more))
+export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) => copyTablesBack(orderOf([tables].flat(), more))
 export const look = (...names: string[]) => previewTables(orderOf(names), names)
 /** What a person reads before they copy it back. */
-export const preview = async (name: string, more?: Partial<CopyBackOrder>) =>
+export const preview = async (name: string, more?: Partial<CopyTablesOptions>) =>
   (await previewTables(orderOf([name], more), [name])).tables[0]?.changes.join('\n')

@@ -1,5 +1,5 @@
 /** A worker that copies a point between two folders, in a process of its own that a test kills: stands still at one object, and says so. */
-import { copyPoint } from '../../src/catalog/copy.ts'
+import { replicatePoint } from '../../src/catalog/copy.ts'
 import { createVerifier } from '../../src/catalog/signing.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 
@@ -24,7 +24,7 @@ const halting: typeof there = {
     return standsAt === 'upload' ? { ...upload, complete: stand } : upload
   },
 }
-await copyPoint(
+await replicatePoint(
   { store: here, verifier: createVerifier(publicKeys) },
   halting,
   { source, id },

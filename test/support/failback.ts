@@ -4,9 +4,9 @@ import { appendFile, chmod, mkdir, readdir, readFile, rm, symlink, writeFile } f
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair.ts'
-import { POSTGRES_BIN, settingsLines } from '../../scripts/toolbox/postgres.ts'
-import { fence } from '../../src/failover/database/fence.ts'
-import { promote } from '../../src/failover/database/promote.ts'
+import { POSTGRES_BIN, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
+import { fenceSite } from '../../src/failover/database/fence.ts'
+import { promoteStandby } from '../../src/failover/database/promote.ts'
 import { readPidFile } from '../../src/failover/database/shared-memory.ts'
 import type { RewindRequest } from '../../src/failover/database/rewind.ts'
 import type { Site } from '../../src/failover/database/site.ts'
@@ -34,7 +34,7 @@ export async function ownSettings({ primary, standby }: Pair): Promise<void> {
   await appendFile(join(primary.config.dataDir, 'postgresql.conf'), "include_if_exists = '../site.conf'\n")
   for (const { dir, name, config } of [primary, standby]) {
     const own = { listen_addresses: config.address, unix_socket_directories: join(dir, 'socket'), cluster_name: name }
-    await writeFile(join(dir, 'site.conf'), settingsLines(own))
+    await writeFile(join(dir, 'site.conf'), formatPostgresSettings(own))
   }
 }
 
@@ -62,8 +62,8 @@ export async function crash({ site }: Side): Promise<void> {
 
 /** Fences the one and promotes the other, whatever the one still has. */
 export async function failOver(from: Side, to: Side, epoch: number): Promise<void> {
-  await fence(from.site, { epoch, mode: 'unplanned', timeoutMs: 60_000 })
-  await promote(to.site, { epoch, recordNoReturn: async () => {} })
+  await fenceSite(from.site, { epoch, mode: 'unplanned', timeoutMs: 60_000 })
+  await promoteStandby(to.site, { epoch, recordNoReturn: async () => {} })
 }
 
 /** A folder of the real programs with one replaced by a script. */

@@ -1,13 +1,13 @@
 /** A FalkorDB with graphs of every kind of value, and what is in them. */
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { falkorDBModule } from '../../scripts/toolbox/falkordb-install.ts'
-import { digestOf } from '../../src/drivers/redis/facts.ts'
+import { digestLines } from '../../src/drivers/redis/facts.ts'
 import type { RedisSourceConfig } from '../../src/drivers/redis/config.ts'
 import { redisConfig, withRedis } from './redis.ts'
 
 export const FALKOR_PROGRAMS = () => ({
-  server: lookUp('falkordb-redis-server') ?? '',
-  checkRdb: lookUp('falkordb-check-rdb') ?? '',
+  server: lookUpProgram('falkordb-redis-server') ?? '',
+  checkRdb: lookUpProgram('falkordb-check-rdb') ?? '',
 })
 
 export function falkorConfig(url: string, scratchDir: string, more: Record<string, unknown> = {}): RedisSourceConfig {
@@ -70,7 +70,7 @@ export async function graphContents(url: string, only?: string, text?: string): 
   if (only !== undefined && text !== undefined) return (JSON.parse(text) as Record<string, string>)[only] ?? ''
   return withRedis(url, async (client) => {
     const contents = async (graph: string) =>
-      digestOf(
+      digestLines(
         await Promise.all(
           QUERIES.map(
             async (query) =>

@@ -1,6 +1,6 @@
 /** Histories of recovery points, and rules for them, in every combination: for tests of what holds whatever these are. */
 import fc from 'fast-check'
-import { POINT_KINDS, pointId } from '../../src/core/ids.ts'
+import { POINT_KINDS, formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import type { KeepRules, RetentionRules } from '../../src/core/retention.ts'
 import { failed, NOW, point, proved } from './retention.ts'
@@ -27,7 +27,7 @@ export const histories = fc
       point(draft.minutes / 1440, {
         kind: draft.kind,
         source: draft.source,
-        id: `${pointId(new Date(NOW.getTime() - draft.minutes * 60_000), draft.kind)}_${index + 2}`,
+        id: `${formatPointId(new Date(NOW.getTime() - draft.minutes * 60_000), draft.kind)}_${index + 2}`,
         held: draft.held && draft.rare === 0,
         ...(draft.verdict === 'good'
           ? proved

@@ -1,7 +1,7 @@
 /** Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges: `inspect-processes.ts WHAT PATH [UID]`. */
-import { holdersOf as storeHolders } from '../../src/drivers/rocksdb/holders.ts'
-import { isPinned } from '../../src/failover/database/control-data.ts'
-import { holdersOf as lockHolders } from '../../src/failover/database/lock-holders.ts'
+import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/holders.ts'
+import { isStartBlocked } from '../../src/failover/database/control-data.ts'
+import { listLockHolders as lockHolders } from '../../src/failover/database/lock-holders.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { stopMarked } from '../../src/process/marked.ts'
 
@@ -11,7 +11,7 @@ const INSPECTIONS: Record<string, () => Promise<unknown>> = {
   lock: () => lockHolders(path),
   store: async () => (await storeHolders(path)).map(({ pid }) => pid),
   stopMarked: async () => (await stopMarked(path)) ?? 'stopped',
-  pinned: () => isPinned({ dataDir: path }),
+  pinned: () => isStartBlocked({ dataDir: path }),
 }
 // After the imports, because that user may not be allowed to read the sources.
 if (uid !== undefined) process.setuid?.(Number(uid))

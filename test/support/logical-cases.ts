@@ -7,8 +7,8 @@ import { logicalSource, type LogicalSourceConfig } from '../../src/config/schema
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { withClient } from './session.ts'
-import { createPostgresLogical, type LogicalTuning } from '../../src/drivers/postgres-logical/index.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createPostgresLogical, type LogicalDriverOptions } from '../../src/drivers/postgres-logical/index.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { CACHED_INITDB_BIN } from './postgres-programs.ts'
 import { FEW_ORDERS, fillShop } from './shop.ts'
@@ -46,9 +46,12 @@ export async function closeLogicalCases(): Promise<void> {
 
 export const configOf = (more: Partial<LogicalSourceConfig> = {}): LogicalSourceConfig =>
   logicalSource.parse({ driver: 'postgres-logical', connection: '${env:UNUSED}', repository: 'hot', binDir: CACHED_INITDB_BIN, ...more })
-export const driverOf = (more: Partial<LogicalSourceConfig> = {}, connection = cluster.connection('shop'), tuning: LogicalTuning = {}) =>
-  createPostgresLogical(configOf(more), connection, tuning)
-export const source = () => createSource({ store: repository.store, identityFile: repository.identity.file })
+export const driverOf = (
+  more: Partial<LogicalSourceConfig> = {},
+  connection = cluster.connection('shop'),
+  tuning: LogicalDriverOptions = {},
+) => createPostgresLogical(configOf(more), connection, tuning)
+export const source = () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
 export const sessions = async () =>
   (await cluster.query("select query from pg_stat_activity where application_name like 'holdfast%'")).map(({ query }) => query)
 

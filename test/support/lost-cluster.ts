@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import { archiveCommand, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { createCluster, openCluster, OS_USER, POSTGRES_BIN, postgresFolder } from '../../scripts/toolbox/postgres.ts'
+import { createCluster, openCluster, OS_USER, POSTGRES_BIN, createPostgresDir } from '../../scripts/toolbox/postgres.ts'
 import type { S3Server } from '../../scripts/toolbox/s3.ts'
 import { callService, pgService } from './pg-service.ts'
 
@@ -25,7 +25,7 @@ export const lostCluster =
     })
     // Its own configuration comes back as it was: the new port and folder are given to the start.
     const service = pgService(dataDir, `-c port=${port} -c unix_socket_directories=${socketDir}`)
-    if (provided) await postgresFolder(socketDir, 0o755)
+    if (provided) await createPostgresDir(socketDir, 0o755)
     else await fill(dir, port, configFile)
     await callService(provided ? ['true'] : service.start)
     return sampleOf({ dir, port, configFile, service })

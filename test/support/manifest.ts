@@ -1,8 +1,8 @@
 /** A manifest around what a driver captured, as the publish step makes it. */
 import type { Manifest } from '../../src/core/records.ts'
-import type { Captured, CaptureRequest } from '../../src/drivers/driver.ts'
+import type { BackupOutput, BackupRequest } from '../../src/drivers/driver.ts'
 
-export function manifestOf(driver: string, request: CaptureRequest, captured: Captured, versions: Record<string, string>): Manifest {
+export function manifestOf(driver: string, request: BackupRequest, captured: BackupOutput, versions: Record<string, string>): Manifest {
   const now = new Date().toISOString()
   return {
     format: 'holdfast/v1',

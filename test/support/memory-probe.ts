@@ -1,5 +1,5 @@
 /** Stores the given MiB of noise through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
-import { createSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 
 const [mebibytes, recipient] = process.argv.slice(2) as [string, string]
@@ -22,7 +22,7 @@ const store = {
     return { ...upload, part, complete: async (whole: { size: number }) => ({ key, size: whole.size, modified: new Date() }) }
   },
 }
-const sink = createSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
+const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
 const artifact = await sink.store({
   part: 'noise',
   role: 'noise',

@@ -1,7 +1,7 @@
 /** Captures a stream through the sink, in a store that keeps nothing, and prints the most resident MiB seen. */
 import { natsSource } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 
 const [url, stream, recipient] = process.argv.slice(2) as [string, string, string]
@@ -17,7 +17,7 @@ const store = {
     }
   },
 }
-const sink = createSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
+const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [recipient] })
 const config = natsSource.parse({ driver: 'nats', repository: 'hot', servers: [url], streams: { include: [stream] }, digestUpTo: '1TB' })
 const driver = await createDriver(config, { source: 'probe', secret: async (reference) => reference })
 const context = { signal: new AbortController().signal, onProgress: () => {} }

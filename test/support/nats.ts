@@ -10,7 +10,7 @@ import { type NatsOptions, type NatsServer, startNats } from '../../scripts/tool
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { natsSource, type NatsSourceConfig } from '../../src/drivers/nats/config.ts'
 import { createDriver } from '../../src/drivers/nats/index.ts'
-import { type JetStream, type Place, streamInfo, withJetStream } from '../../src/drivers/nats/jetstream.ts'
+import { type JetStream, type NatsEndpoint, streamInfo, withJetStream } from '../../src/drivers/nats/jetstream.ts'
 import { loadStream } from '../../src/drivers/nats/load.ts'
 import { withScratch } from '../../src/drivers/nats/server.ts'
 import { openSnapshot } from '../../src/drivers/nats/snapshot.ts'
@@ -21,7 +21,7 @@ export interface Nats {
   /** Clients that wait a minute for an answer, instead of the default five seconds. */
   js: JetStreamClient
   jsm: JetStreamManager
-  place: Place
+  place: NatsEndpoint
   config(more?: Record<string, unknown>): NatsSourceConfig
   driver(more?: Record<string, unknown>): Promise<SourceDriver>
   /** The raw API, as the driver asks it. */
@@ -32,7 +32,7 @@ export interface Nats {
 export async function openNats(options: NatsOptions = {}): Promise<Nats> {
   const server = await startNats(options)
   const nc = await connect({ servers: server.url, ...(options.token && { token: options.token }), name: 'test' })
-  const place: Place = { servers: server.url, options: async () => ({ servers: server.url }) }
+  const place: NatsEndpoint = { servers: server.url, options: async () => ({ servers: server.url }) }
   const config = (more: Record<string, unknown> = {}) =>
     natsSource.parse({
       driver: 'nats',

@@ -4,7 +4,7 @@ import { createCluster } from '../../scripts/toolbox/postgres.ts'
 import { createToken } from '../../src/access/tokens.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
-import { startPage } from '../../src/web/serve.ts'
+import { startWebServer } from '../../src/web/serve.ts'
 import { openServices } from '../../workers/services.ts'
 import { openSourceStack } from './source-stack.ts'
 
@@ -36,7 +36,7 @@ export async function openPageStack() {
     bot: await createToken(tokensFile, { name: 'bot', role: 'operator', agent: true }),
   }
   await reconcileSchedules(stack.client, config, { dryRun: false })
-  const page = await startPage({ services: openServices(config), config, port: 0 })
+  const page = await startWebServer({ services: openServices(config), config, port: 0 })
   const close = () => page.stop().finally(() => stack.close())
   return { cluster, stack, page, tokens, close }
 }

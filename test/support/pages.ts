@@ -4,7 +4,7 @@ import type { Services } from '../../activities/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
 import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
-import { openArchive } from '../../workers/open-archive.ts'
+import { openWalArchive } from '../../workers/open-archive.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 
 /** Folders, which a test makes: of its points, of its log, and two for copies. */
@@ -40,7 +40,10 @@ export function pagesServices(dir: string, { archives, wal }: PagesLog, copies: 
     catalog: async (repository: string) => catalogOn(await store(repository)),
     driver: async () => ({ preflight: async () => ({ findings: [] }) }),
     repositoryDriver: async (name: string) =>
-      createDriver(config.sources[name] as never, { source: name, archive: (archive, options) => openArchive(config, archive, options) }),
+      createDriver(config.sources[name] as never, {
+        source: name,
+        archive: (archive, options) => openWalArchive(config, archive, options),
+      }),
     limits: () => ({}),
   } as unknown as Services
 }

@@ -8,7 +8,7 @@ import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair.ts'
 import { createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
-import { OS_USER, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { OS_USER, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import { generateSigningKey } from '../../src/catalog/signing.ts'
 import { loadConfig } from '../../src/config/load.ts'
@@ -48,7 +48,7 @@ export async function createPairSource(): Promise<PairSource> {
   const cleanup = createCleanup()
   try {
     // Short: the path of a socket has 107 bytes.
-    const dir = await reachableFolder('hfp-')
+    const dir = await createAccessibleTempDir('hfp-')
     const backrest = (site: string) => join(dir, site, 'backrest', 'pgbackrest.conf')
     const program = `${findProgram('pgbackrest')} --config=$PWD/../backrest/pgbackrest.conf --stanza=${STANZA}`
     const archive = { archive_mode: 'on', archive_command: `${program} archive-push %p`, restore_command: `${program} archive-get %f "%p"` }

@@ -5,15 +5,15 @@ import { join } from 'node:path'
 import { onTestFinished } from 'vitest'
 import { archiveCommand, type BackrestRepo, createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
-import { type Cluster, createCluster, reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createCluster, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type PhysicalSourceConfig, physicalSource } from '../../src/config/schema.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import type { ArtifactSource, DriverContext, RestoreTarget } from '../../src/drivers/driver.ts'
+import type { ArtifactSource, DriverContext, ReplayStopTarget } from '../../src/drivers/driver.ts'
 import { withClient } from './session.ts'
 import { createPostgresPhysical, type PhysicalDriver } from '../../src/drivers/postgres-physical/index.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { createMemoryStore, type MemoryStore } from '../../src/storage/memory.ts'
 import { type Identity, makeIdentity } from './age.ts'
 import { callService, pgService } from './pg-service.ts'
@@ -55,7 +55,7 @@ export async function createPhysicalSource(
     live?: boolean
   } = {},
 ): Promise<PhysicalSource> {
-  const root = await reachableFolder('holdfast-physical-')
+  const root = await createAccessibleTempDir('holdfast-physical-')
   const port = await freePort()
   const dir = join(root, 'cluster')
   await mkdir(dir)
@@ -118,10 +118,10 @@ export async function createPhysicalSource(
     driver,
     store,
     identity,
-    artifacts: createSource({ store, identityFile: identity.file }),
+    artifacts: createArtifactSource({ store, identityFile: identity.file }),
     async take(id, kind, given = {}) {
       const attempt = given.attempt ?? 1
-      const sink = createSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt, recipients: [identity.recipient] })
+      const sink = createArtifactSink({ store, prefix: `holdfast/v1/orders/${id}/data/`, attempt, recipients: [identity.recipient] })
       const context = { ...quiet(given.signal), ...(given.onProgress && { onProgress: given.onProgress }) }
       const startedAt = new Date().toISOString()
       const captured = await (given.driver ?? driver).capture(context, { id, kind, attempt }, sink)
@@ -184,7 +184,7 @@ function manifestOf(id: string, kind: PointKind, createdAt: string, captured: Ca
 export async function inCopy<T>(
   source: PhysicalSource,
   manifest: Manifest,
-  options: { to?: RestoreTarget; promote?: boolean; driver?: PhysicalDriver },
+  options: { to?: ReplayStopTarget; promote?: boolean; driver?: PhysicalDriver },
   look: (copy: Awaited<ReturnType<PhysicalDriver['restore']>>, rows: (sql: string) => Promise<Record<string, unknown>[]>) => Promise<T>,
 ): Promise<T> {
   const { driver = source.driver, ...restoring } = options

@@ -3,7 +3,7 @@ import { createHash } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { withServer } from '../../src/drivers/qdrant/server.ts'
-import { download, upload } from '../../src/drivers/qdrant/transfer.ts'
+import { downloadSnapshot, uploadSnapshot } from '../../src/drivers/qdrant/transfer.ts'
 import { qdrantConfig } from './qdrant.ts'
 
 const [url, mebibytes] = process.argv.slice(2) as [string, string]
@@ -20,13 +20,17 @@ function* noise() {
 const reach = { config: qdrantConfig(url, '/tmp'), secret: async (reference: string) => reference }
 await withServer(reach, { url, apiKey: undefined }, undefined, async (server) => {
   const stream = Readable.from(noise(), { objectMode: false })
-  const refused = await upload(server, { collection: 'docs', file: 'probe.snapshot', bytes: size, sha256: undefined, stream }).catch(
-    (error: unknown) => error,
-  )
+  const refused = await uploadSnapshot(server, {
+    collection: 'docs',
+    file: 'probe.snapshot',
+    bytes: size,
+    sha256: undefined,
+    stream,
+  }).catch((error: unknown) => error)
   if (!(refused instanceof HoldfastError) || refused.code !== 'INTEGRITY')
     throw new Error('the noise was taken for a snapshot', { cause: refused })
   let came = 0
-  const body = await download(server, 'docs', { name: 'probe.snapshot', size, checksum: hash.digest('hex') })
+  const body = await downloadSnapshot(server, 'docs', { name: 'probe.snapshot', size, checksum: hash.digest('hex') })
   for await (const chunk of body as AsyncIterable<Buffer>) came += chunk.length
   if (came !== size) throw new Error(`${came} bytes came back`)
 })

@@ -4,9 +4,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { QdrantClient } from '@qdrant/js-client-rest'
 import { afterAll, beforeAll } from 'vitest'
-import type { Assertion, Manifest } from '../../src/core/records.ts'
-import type { LiveRestore, RestoreChoice, SourceDriver, Swapped } from '../../src/drivers/driver.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import type { VerificationCheck, Manifest } from '../../src/core/records.ts'
+import type { InPlaceRestore, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../../src/drivers/driver.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { until } from '../../src/process/wait.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 import { clientOf, fillPlain, fillRich, qdrantConfig, qdrantDriver } from './qdrant.ts'
@@ -23,11 +23,11 @@ export interface Stage {
   point(): Promise<Manifest>
   /** A point of the data that every test starts with, taken once. Call it before changing the data or the configuration. */
   initialPoint(): Promise<Manifest>
-  artifacts(): ReturnType<typeof createSource>
+  artifacts(): ReturnType<typeof createArtifactSource>
   /** Restored, compared in full, and removed. */
-  proof(manifest: Manifest): Promise<Assertion[]>
+  proof(manifest: Manifest): Promise<VerificationCheck[]>
   /** A live restore up to its swap, which may be called again. */
-  aside(manifest: Manifest, choice?: RestoreChoice): Promise<{ swap(): Promise<Swapped>; remove(): Promise<void> }>
+  aside(manifest: Manifest, choice?: DriverRestoreOptions): Promise<{ swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
   /** Files in the folder of snapshots, also of collections that are no more. */
   snapshotFiles(): Promise<string[]>
   /** Makes the next such request wait on the server until it is released. */
@@ -83,7 +83,7 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
     },
     point: () => takePoint(stage.driver, repository, nextRequest()),
     initialPoint: () => (cache.initialPoint ??= stage.point()),
-    artifacts: () => createSource({ store: repository.store, identityFile: repository.identity.file }),
+    artifacts: () => createArtifactSource({ store: repository.store, identityFile: repository.identity.file }),
     async proof(manifest) {
       const dir = join(scratchRoot, `proof-${++runs}`)
       const { target } = await stage.driver.restore(contextFor(), manifest, stage.artifacts(), { dir })
@@ -92,7 +92,7 @@ async function openStage(server: QdrantStandIn, repository: Repository, options:
       return assertions
     },
     async aside(manifest, choice = {}) {
-      const live = stage.driver.live as LiveRestore
+      const live = stage.driver.live as InPlaceRestore
       const confirm = await live.fingerprint()
       await live.check(manifest, confirm, choice)
       const place = { dir: join(scratchRoot, `restore-${++runs}`), choice }

@@ -2,7 +2,7 @@
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
 import { createDriver } from '../../src/drivers/qdrant/index.ts'
-import { canonicalJson, pointOf } from '../../src/drivers/qdrant/canonical.ts'
+import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/canonical.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>
@@ -63,7 +63,7 @@ export async function contentsOf(client: QdrantClient, wanted?: readonly string[
     const { config, payload_schema } = await client.getCollection(name)
     lines.push(`${name} ${canonicalJson(config)} ${Object.keys(payload_schema).sort().join()}`)
     const { points } = await client.scroll(name, { limit: 10_000, with_payload: true, with_vector: true })
-    lines.push(...points.map((point) => canonicalJson(pointOf(point))))
+    lines.push(...points.map((point) => canonicalJson(normalizePoint(point))))
   }
   const { aliases } = await client.getAliases()
   return [...lines, ...aliases.map(({ alias_name, collection_name }) => `${alias_name} -> ${collection_name}`).sort()].join('\n')

@@ -3,7 +3,7 @@ import { mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join } from 'node:path'
 import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
-import { leaderOf } from '../../src/drivers/raft-cluster/cluster.ts'
+import { waitForLeader } from '../../src/drivers/raft-cluster/cluster.ts'
 import { raftClusterSource, type RaftClusterConfig } from '../../src/drivers/raft-cluster/config.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { run } from '../../src/process/run.ts'
@@ -61,7 +61,7 @@ export async function openClusterSource(options: NeumannOptions = {}): Promise<C
   const config = (more?: object) => configFor(cluster, more)
   // By the source's own view: after a restore the nodes are those that the service started.
   const leader = async () => {
-    const { node } = await leaderOf(config())
+    const { node } = await waitForLeader(config())
     return cluster.nodes.find(({ url }) => url === node.url) ?? cluster.leader()
   }
   return {

@@ -3,7 +3,7 @@ import { mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { RedisServer } from '../../scripts/toolbox/redis.ts'
-import type { Target } from '../../src/drivers/driver.ts'
+import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import type { RedisSourceConfig } from '../../src/drivers/redis/config.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import type { DriverHarness } from '../conformance/driver.ts'
@@ -12,7 +12,7 @@ import { ask, contentsOf, fillRedis, leftIn, redisConfig, redisDriver, withRedis
 /** A change that a scratch server, which takes no writes, is made to take. */
 const changed =
   (command: string, ...words: string[]) =>
-  async ({ connection }: Target): Promise<void> => {
+  async ({ connection }: RestoredInstance): Promise<void> => {
     await withRedis(connection, async (client) => {
       await client.config('SET', 'replica-read-only', 'no')
       await client.call(command, ...words)
@@ -99,7 +99,7 @@ export async function openHarness({ start, programs }: Engine): Promise<DriverHa
   }
 }
 
-async function remakeGroup({ connection }: Target): Promise<void> {
+async function remakeGroup({ connection }: RestoredInstance): Promise<void> {
   await withRedis(connection, async (client) => {
     await client.xgroup('CREATE', 'events', 'workers', '0')
     await client.xreadgroup('GROUP', 'workers', 'one', 'COUNT', 5, 'STREAMS', 'events', '>')

@@ -1,5 +1,5 @@
 /** Recovery points as retention sees them: by their age in days, at a moment that stands still. */
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import type { RetentionRules } from '../../src/core/retention.ts'
 
@@ -13,7 +13,7 @@ export function point(daysAgo: number, more: Partial<PointSummary> = {}): PointS
   const kind = more.kind ?? 'scheduled'
   return {
     source: 'orders',
-    id: pointId(at, kind),
+    id: formatPointId(at, kind),
     kind,
     driver: 'postgres-logical',
     createdAt: at.toISOString(),

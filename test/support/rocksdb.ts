@@ -7,8 +7,8 @@ import { fillStore, storeContents } from '../../scripts/sources/rocksdb.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 import { rocksdbSource, type RocksdbSourceConfig } from '../../src/drivers/rocksdb/config.ts'
-import { holdersOf } from '../../src/drivers/rocksdb/holders.ts'
-import { createRocksdb } from '../../src/drivers/rocksdb/index.ts'
+import { findLockHolders } from '../../src/drivers/rocksdb/holders.ts'
+import { createRocksdbDriver } from '../../src/drivers/rocksdb/index.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -54,7 +54,7 @@ export async function makeStore(): Promise<Store> {
     dir,
     path,
     config,
-    driver: (more, steadyMs = 60_000) => createRocksdb({ config: config(more), source: 'orders', steadyMs }),
+    driver: (more, steadyMs = 60_000) => createRocksdbDriver({ config: config(more), source: 'orders', steadyMs }),
     put: async (...pairs) => void (await ldb(path, 'batchput', ...pairs)),
     contents: (of = path) => storeContents(of),
     remove: () => rm(dir, { recursive: true, force: true, maxRetries: 10 }),
@@ -80,7 +80,10 @@ export function holdOpen(path: string): Promise<() => Promise<void>> {
 
 async function untilOpen(child: ChildProcess, path: string): Promise<() => Promise<void>> {
   const ended = new Promise((done) => child.once('exit', done))
-  await until(async () => (await holdersOf(path)).some(({ pid }) => pid === child.pid), { timeoutMs: 90_000, what: `${path} to be opened` })
+  await until(async () => (await findLockHolders(path)).some(({ pid }) => pid === child.pid), {
+    timeoutMs: 90_000,
+    what: `${path} to be opened`,
+  })
   return async () => {
     child.kill('SIGKILL')
     await ended

@@ -3,9 +3,9 @@ import { mkdirSync, mkdtempSync, readdirSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { Server } from '../../scripts/toolbox/server.ts'
-import { groupAlive } from '../../src/process/group.ts'
+import { isGroupAlive } from '../../src/process/group.ts'
 
 type Started = Server & { dir: string; port: number }
 
@@ -22,7 +22,7 @@ export interface ServerUnderTest<S extends Started> {
 
 /** Registers the tests. */
 export function serverPromises<S extends Started>({ name, needs, start, write, read }: ServerUnderTest<S>): void {
-  describe.skipIf(!needs.every(lookUp))(`${name} of one’s own`, () => {
+  describe.skipIf(!needs.every(lookUpProgram))(`${name} of one’s own`, () => {
     let folder: string
     let started: Server[]
     const before = process.env.TMPDIR
@@ -59,9 +59,9 @@ export function serverPromises<S extends Started>({ name, needs, start, write, r
       expect(await read(server)).toBeUndefined()
       await expect(begin({ port: server.port })).rejects.toThrow(/address already in use/i)
       expect(readdirSync(join(folder, 'tmp')), 'only the folder of the first server').toHaveLength(1)
-      expect(groupAlive(server.pid)).toBe(true)
+      expect(isGroupAlive(server.pid)).toBe(true)
       await server.stop()
-      expect(groupAlive(server.pid)).toBe(false)
+      expect(isGroupAlive(server.pid)).toBe(false)
       expect(readdirSync(join(folder, 'tmp'))).toEqual([])
     })
   })

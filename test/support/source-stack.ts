@@ -6,8 +6,8 @@ import type { Client } from '@temporalio/client'
 import { stringify } from 'yaml'
 import { createCleanup, startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
-import type { Run } from '../../scripts/sources/story.ts'
-import { reachableFolder } from '../../scripts/toolbox/postgres.ts'
+import type { WorkflowRunner } from '../../scripts/sources/story.ts'
+import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import { generateSigningKey } from '../../src/catalog/signing.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
@@ -19,7 +19,7 @@ export interface SourceStack {
   configFile: string
   client: Client
   samples: Record<string, SampleSource>
-  run: Run
+  run: WorkflowRunner
   workerPid: number
   /** Resolves when the worker has exited. */
   workerEnded: Promise<unknown>
@@ -41,7 +41,7 @@ export interface StackOptions {
 export async function openSourceStack(openers: Record<string, OpenSample>, options: StackOptions = {}): Promise<SourceStack> {
   const cleanup = createCleanup()
   try {
-    const dir = await reachableFolder('hfs-')
+    const dir = await createAccessibleTempDir('hfs-')
     cleanup.add(() => rm(dir, { recursive: true, force: true }))
     const samples: Record<string, SampleSource> = {}
     // One after the other: a dozen servers that start at once on two cores outlast the time limits of their clients.
@@ -78,7 +78,7 @@ export async function openSourceStack(openers: Record<string, OpenSample>, optio
 
 let runs = 0
 const runOn =
-  (client: Client): Run =>
+  (client: Client): WorkflowRunner =>
   (type, input) =>
     client.workflow.execute(type, { taskQueue: 'holdfast', workflowId: `${type}-${++runs}`, args: [input] }) as Promise<never>
 

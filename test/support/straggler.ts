@@ -4,7 +4,7 @@
  */
 import { access } from 'node:fs/promises'
 import { messageOf } from '../../src/core/errors.ts'
-import { promote } from '../../src/failover/database/promote.ts'
+import { promoteStandby } from '../../src/failover/database/promote.ts'
 import type { Site } from '../../src/failover/database/site.ts'
 import { until } from '../../src/process/wait.ts'
 
@@ -23,7 +23,7 @@ async function recordNoReturn(): Promise<void> {
   )
 }
 
-await promote(site, { epoch, recordNoReturn }).then(
+await promoteStandby(site, { epoch, recordNoReturn }).then(
   ({ timeline }) => say(`promoted to timeline ${timeline}`),
   (error: unknown) => say(`refused: ${(error as { code?: string }).code ?? ''} ${messageOf(error)}`),
 )

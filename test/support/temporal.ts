@@ -5,14 +5,14 @@ import { dirname, join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { openTemporalSample, type TemporalSample } from '../../scripts/sources/temporal.ts'
 import type { Manifest } from '../../src/core/records.ts'
-import { partOf } from '../../src/drivers/common/part.ts'
+import { requireManifestPart } from '../../src/drivers/common/part.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
 import type { BundleLimits } from '../../src/drivers/temporal/bundles.ts'
 import { temporalSource } from '../../src/drivers/temporal/config.ts'
-import { createTemporal } from '../../src/drivers/temporal/index.ts'
-import { histories, linesIn } from '../../src/drivers/temporal/read-bundle.ts'
-import { extentOf, type IndexLine, indexPart } from '../../src/drivers/temporal/records.ts'
-import { createSource } from '../../src/pipeline/read.ts'
+import { createTemporalDriver } from '../../src/drivers/temporal/index.ts'
+import { historiesPath, readIndexLines } from '../../src/drivers/temporal/read-bundle.ts'
+import { getHistoryCoverage, type BundleIndexLine, indexPart } from '../../src/drivers/temporal/records.ts'
+import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 
 export interface TemporalBench {
@@ -24,7 +24,10 @@ export interface TemporalBench {
   driver(more?: object, orchestrator?: { address: string; namespace: string }, limits?: BundleLimits): SourceDriver
   take(base?: Manifest, more?: object, limits?: BundleLimits): Promise<Manifest>
   /** Downloads the bundles of the point to `<dir>/histories` and runs `look` on them. Starts no server. */
-  withHistories<T>(manifest: Manifest, look: (place: { dir: string; lines: (IndexLine & { part: string })[] }) => Promise<T>): Promise<T>
+  withHistories<T>(
+    manifest: Manifest,
+    look: (place: { dir: string; lines: (BundleIndexLine & { part: string })[] }) => Promise<T>,
+  ): Promise<T>
   close(): Promise<void>
 }
 
@@ -32,11 +35,11 @@ export async function openTemporalBench(): Promise<TemporalBench> {
   const scratch = await mkdtemp(join(tmpdir(), 'holdfast-scratch-'))
   const repository = await openRepository()
   const sample = await openTemporalSample(scratch)
-  const source = createSource({ store: repository.store, identityFile: repository.identity.file })
+  const source = createArtifactSource({ store: repository.store, identityFile: repository.identity.file })
   const driver: TemporalBench['driver'] = (more = {}, orchestrator, limits) => {
     const config = temporalSource.parse({ driver: 'temporal', repository: 'hot', ...sample.config, ...more })
     const own = orchestrator ?? { address: sample.server.address, namespace: 'default' }
-    return createTemporal(config, { source: 'orders', secret: async (reference) => reference, orchestrator: own }, limits)
+    return createTemporalDriver(config, { source: 'orders', secret: async (reference) => reference, orchestrator: own }, limits)
   }
   return {
     sample,
@@ -48,12 +51,13 @@ export async function openTemporalBench(): Promise<TemporalBench> {
       takePoint(driver(more, undefined, limits), repository, { ...nextRequest(), ...(base && { base, kind: 'incremental' as const }) }),
     async withHistories(manifest, look) {
       const dir = await mkdtemp(join(scratch, 'histories-'))
-      for (const part of Object.keys(extentOf(manifest).bundles).flatMap((bundle) => [bundle, indexPart(bundle)])) {
-        await mkdir(dirname(histories(dir, part)), { recursive: true })
-        await source.toFile(partOf(manifest, part), histories(dir, part))
+      for (const part of Object.keys(getHistoryCoverage(manifest).bundles).flatMap((bundle) => [bundle, indexPart(bundle)])) {
+        await mkdir(dirname(historiesPath(dir, part)), { recursive: true })
+        await source.toFile(requireManifestPart(manifest, part), historiesPath(dir, part))
       }
-      const lines: (IndexLine & { part: string })[] = []
-      for await (const { line, file } of linesIn(manifest, dir)) lines.push({ ...line, part: file.slice(join(dir, 'histories/').length) })
+      const lines: (BundleIndexLine & { part: string })[] = []
+      for await (const { line, file } of readIndexLines(manifest, dir))
+        lines.push({ ...line, part: file.slice(join(dir, 'histories/').length) })
       return look({ dir, lines })
     },
     async close() {

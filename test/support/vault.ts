@@ -1,5 +1,5 @@
 /** Vaults, initialised and filled, and what is asked of them in tests. */
-import { lookUp } from '../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { Server } from '../../scripts/toolbox/server.ts'
 import { startVault } from '../../scripts/toolbox/vault.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
@@ -38,7 +38,7 @@ export async function unseal(url: string, keys: readonly string[]): Promise<Repl
 }
 
 /** The real servers that are here; without one, the stand-in. */
-const REAL = (['vault', 'bao'] as const).filter(lookUp)
+const REAL = (['vault', 'bao'] as const).filter(lookUpProgram)
 export type VaultProgram = (typeof REAL)[number] | 'stand-in'
 export const VAULTS: readonly VaultProgram[] = REAL.length > 0 ? REAL : ['stand-in']
 

@@ -10,10 +10,10 @@ import {
   createCluster,
   openCluster,
   OS_USER,
-  postgresFolder,
-  settingsLines,
+  createPostgresDir,
+  formatPostgresSettings,
 } from '../../scripts/toolbox/postgres.ts'
-import { shellWord } from '../../src/core/shell.ts'
+import { quoteShellArg } from '../../src/core/shell.ts'
 import { run } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { makeIdentity } from './age.ts'
@@ -53,7 +53,9 @@ export async function giveToPostgres(path: string): Promise<void> {
 
 /** As it stands in postgresql.conf. */
 export const commandLine = (config: string, ...words: string[]): string =>
-  [process.execPath, ENTRY, '--config', config, ...words].map((word) => (word.startsWith('%') ? `"${word}"` : shellWord(word))).join(' ')
+  [process.execPath, ENTRY, '--config', config, ...words]
+    .map((word) => (word.startsWith('%') ? `"${word}"` : quoteShellArg(word)))
+    .join(' ')
 
 export const archiveCommand = (config: string): string => commandLine(config, 'wal-push', ARCHIVE, '%p')
 export const restoreCommand = (config: string): string => commandLine(config, 'wal-fetch', ARCHIVE, '%f', '%p')
@@ -90,11 +92,17 @@ export async function baseBackup(cluster: Cluster, root: string, settings: Recor
   await chmod(root, 0o755)
   const dataDir = join(root, 'data')
   await cluster.basebackupTo(dataDir, ['-X', 'none', '--no-manifest'])
-  const socketDir = await postgresFolder(join(root, 'socket'), 0o755)
+  const socketDir = await createPostgresDir(join(root, 'socket'), 0o755)
   const port = await freePort()
   await appendFile(
     join(dataDir, 'postgresql.auto.conf'),
-    settingsLines({ port: String(port), unix_socket_directories: socketDir, archive_mode: 'off', archive_command: '', ...settings }),
+    formatPostgresSettings({
+      port: String(port),
+      unix_socket_directories: socketDir,
+      archive_mode: 'off',
+      archive_command: '',
+      ...settings,
+    }),
   )
   await writeFile(join(dataDir, 'recovery.signal'), '')
   await giveToPostgres(dataDir)

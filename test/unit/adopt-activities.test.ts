@@ -1,13 +1,13 @@
 /** What a run of adoption is told of the backups that were found, and what it may not store. */
 import { describe, expect, it } from 'vitest'
-import { createAdoptActivities } from '../../activities/adopt.ts'
+import { createImportActivities } from '../../activities/adopt.ts'
 import type { Services } from '../../activities/services.ts'
-import type { FoundBackup, FoundBackups, SourceDriver } from '../../src/drivers/driver.ts'
+import type { ImportableBackup, ImportScanResult, SourceDriver } from '../../src/drivers/driver.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import { inActivity } from '../support/activity.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
 
-const backup = (number: number): FoundBackup => ({
+const backup = (number: number): ImportableBackup => ({
   origin: `digest ${number}`,
   from: `/var/backups/${number}.dump`,
   kind: 'adopted',
@@ -21,7 +21,7 @@ const backup = (number: number): FoundBackup => ({
 const many = (count: number) => Array.from({ length: count }, (_, number) => backup(number))
 
 function activities(
-  found: Partial<FoundBackups> | undefined,
+  found: Partial<ImportScanResult> | undefined,
   {
     cap,
     stanza,
@@ -57,7 +57,7 @@ function activities(
     repositoryDriver: async () => driver,
     limits: () => ({}),
   } as unknown as Services
-  return { store, ...createAdoptActivities(services) }
+  return { store, ...createImportActivities(services) }
 }
 const input = { source: 'orders', from: ['/var/backups'] }
 

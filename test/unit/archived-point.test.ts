@@ -1,6 +1,6 @@
 /** Which point is meant, and from where, where some have to be thawed. */
 import { describe, expect, it } from 'vitest'
-import { createFindPoint } from '../../activities/find-point.ts'
+import { createPointSelectionActivities } from '../../activities/find-point.ts'
 import type { Services } from '../../activities/services.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
@@ -26,7 +26,7 @@ function find(hot: PointSummary[] | Error, dr: PointSummary[] | Error, far: Poin
     return { points, problems: [] }
   }
   const services = { config, catalog: async (repository: string) => ({ survey: () => survey(repository) }) }
-  const { resolvePoint } = createFindPoint(services as unknown as Services)
+  const { resolvePoint } = createPointSelectionActivities(services as unknown as Services)
   return (recoveryPoint: string, more = {}) => resolvePoint({ source: 'orders', recoveryPoint, ...more })
 }
 const [old, young] = [point(100), point(1)]

@@ -3,12 +3,12 @@ import { afterEach, describe, expect, it, vi } from 'vitest'
 import { createCapture } from '../../activities/capture.ts'
 import { createPublishActivities } from '../../activities/publish.ts'
 import type { Services } from '../../activities/services.ts'
-import { digestOf } from '../../src/catalog/canonical.ts'
+import { blake3Hex } from '../../src/catalog/canonical.ts'
 import type { PointKind } from '../../src/core/ids.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
-import type { CaptureRequest } from '../../src/drivers/driver.ts'
-import { storedPieces } from '../../src/drivers/postgres-logical/pieces.ts'
+import type { BackupRequest } from '../../src/drivers/driver.ts'
+import { findReusablePieces } from '../../src/drivers/postgres-logical/pieces.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import type { ObjectInfo, Store } from '../../src/storage/store.ts'
 import { inActivity } from '../support/activity.ts'
@@ -17,10 +17,10 @@ import { catalogOn, proofOf, putArtifact } from '../support/catalog.ts'
 const source = 'orders'
 afterEach(() => void vi.useRealTimers())
 
-async function storeTables(store: Store, tables: string[], { id, base }: CaptureRequest) {
-  const stored = storedPieces(base, new Date())
+async function storeTables(store: Store, tables: string[], { id, base }: BackupRequest) {
+  const stored = findReusablePieces(base, new Date())
   const artifacts = tables.map(async (table) => {
-    const contentBlake3 = digestOf(Buffer.from(table))
+    const contentBlake3 = blake3Hex(Buffer.from(table))
     return stored.get(contentBlake3) ?? { ...(await putArtifact(store, source, id, table)), role: 'archive-data', contentBlake3 }
   })
   const consistency = { time: new Date().toISOString() }
@@ -44,7 +44,7 @@ function daily({ incremental = false, info = {} as Partial<ObjectInfo> } = {}) {
       driver: async () => ({
         capabilities: { sharesObjects: true, incremental },
         preflight,
-        capture: (_: unknown, request: CaptureRequest) => storeTables(store, tables, request),
+        capture: (_: unknown, request: BackupRequest) => storeTables(store, tables, request),
       }),
     } as unknown as Services
     const place = { source, kind, versions: {}, id: await catalog.reserveId(source, kind, new Date()) }

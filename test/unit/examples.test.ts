@@ -3,7 +3,7 @@ import { readdirSync, readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
 import { parse } from 'yaml'
 import { loadConfig } from '../../src/config/load.ts'
-import { retentionRules } from '../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../src/config/retention-rules.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { planSchedules } from '../../src/temporal/plan-schedules.ts'
 
@@ -118,13 +118,13 @@ describe('an example', () => {
   it.each(RETENTION)('%s keeps the points of %s (%s) as long as its plan says', async (file, source, kind, rules) => {
     const { [source]: found } = (await load(file)).sources
     if (!found) throw new Error(`${file} has no source ${source}`)
-    const { kinds = {}, ...general } = retentionRules(found, found.repository)
+    const { kinds = {}, ...general } = resolveRetentionRules(found, found.repository)
     expect(kind === '' ? general : kinds[kind as keyof typeof kinds]).toMatchObject(rules)
   })
 
   it('keeps what is off-site as long as its plan says', async () => {
     const { neumann } = (await load('neumann/holdfast.yaml')).sources
-    expect(neumann && retentionRules(neumann, 'offsite')).toMatchObject({ keepWithin: '365d', kinds: {} })
+    expect(neumann && resolveRetentionRules(neumann, 'offsite')).toMatchObject({ keepWithin: '365d', kinds: {} })
   })
 
   it('reaches back as far as its plan says', async () => {

@@ -3,12 +3,12 @@ import { mkdir, mkdtemp, rename, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { createCopyActivities } from '../../activities/copies.ts'
-import { findBase } from '../../activities/find-base.ts'
+import { createReplicationActivities } from '../../activities/copies.ts'
+import { findBaseBackup } from '../../activities/find-base.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
-import { heldIn } from '../../src/wal/contents.ts'
+import { listWalFiles } from '../../src/wal/contents.ts'
 import { pushWal } from '../../src/wal/push.ts'
-import { removeWal } from '../../src/wal/remove.ts'
+import { deleteWalFiles } from '../../src/wal/remove.ts'
 import { inActivity } from '../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../support/archive.ts'
 import { addPoint, catalogOn } from '../support/catalog.ts'
@@ -38,7 +38,8 @@ const lose = (repository: string) => rename(join(dir, repository), join(dir, `${
 
 const LOG: PagesLog = { archives: { pages: { repository: 'logs' } }, wal: { archive: 'pages' } }
 const services = (copies: unknown[]) => pagesServices(dir, LOG, copies)
-const find = (copies: unknown[] = ['dr'], target: object = BETWEEN) => findBase(services(copies), { source: 'pages', target }, undefined)
+const find = (copies: unknown[] = ['dr'], target: object = BETWEEN) =>
+  findBaseBackup(services(copies), { source: 'pages', target }, undefined)
 
 describe('a recovery of a raft cluster begins', () => {
   it('in the repository of the source, as long as that can', async () => {
@@ -46,7 +47,7 @@ describe('a recovery of a raft cluster begins', () => {
   })
 
   it('with the copy and the copy of the log, where both are gone', async () => {
-    await inActivity(() => createCopyActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
     for (const repository of ['hot', 'logs']) await lose(repository)
     expect(await find()).toMatchObject({ id: OLD, repository: 'dr', instead: expect.stringContaining('the copy in dr is used') })
   })
@@ -73,12 +74,12 @@ describe('a recovery of a raft cluster begins', () => {
   })
 
   it('with that point by the copy of the log, where its own has lost what was older', async () => {
-    await inActivity(() => createCopyActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
+    await inActivity(() => createReplicationActivities(services(['dr'])).copyLogs({ source: 'pages', to: 'dr' }))
     await catalogOn(await store('hot')).deletePoint('pages', OLD)
     const logs = { archive: 'pages', store: await store('logs') }
     await pushWal(under.on(logs.store, 'pages'), await under.file('21-30.wal', 'new'))
-    const { held } = await heldIn(logs)
-    await removeWal(
+    const { held } = await listWalFiles(logs)
+    await deleteWalFiles(
       logs,
       held.filter(({ name }) => name !== '21-30.wal'),
     )

@@ -4,13 +4,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createKeyActivities } from '../../activities/keys.ts'
-import { createMoves } from '../../activities/moves.ts'
+import { createStorageClassActivities } from '../../activities/moves.ts'
 import type { Services } from '../../activities/services.ts'
 import { dataPrefix } from '../../src/catalog/keys.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { isArchive, type StorageClass } from '../../src/core/storage-classes.ts'
-import { createSink } from '../../src/pipeline/capture.ts'
+import { isArchiveClass, type StorageClass } from '../../src/core/storage-classes.ts'
+import { createArtifactSink } from '../../src/pipeline/capture.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import type { Store } from '../../src/storage/store.ts'
 import { inActivity } from '../support/activity.ts'
@@ -54,7 +54,7 @@ function archiving(store: Store): Store {
       async moveTo(key, storageClass) {
         if (isCold(key)) return 'there'
         if (locked) return 'locked'
-        if (isArchive(storageClass)) archived.add(key.split('/')[3] ?? '')
+        if (isArchiveClass(storageClass)) archived.add(key.split('/')[3] ?? '')
         return 'moved'
       },
       thaw: async () => {},
@@ -65,7 +65,7 @@ function archiving(store: Store): Store {
 async function take(id: string, ...repositories: ('hot' | 'dr')[]): Promise<void> {
   for (const repository of repositories) {
     const store = stores[repository]
-    const sink = createSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [old.recipient] })
+    const sink = createArtifactSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [old.recipient] })
     const artifact = await sink.storeBytes({ part: 'database', role: 'database', required: true, bytes: Buffer.from(`of ${id}`) })
     await catalogOn(store).publishManifest(manifestOf('orders', id, [artifact], { encryption: { recipients: [old.recipient] } }))
   }
@@ -84,7 +84,7 @@ sources: { orders: { driver: files, root: /srv, repository: hot, copies: [dr] } 
   const of = (repository: string) => stores[repository as 'hot' | 'dr']
   const services = { config, store: async (name: string) => of(name), catalog: async (name: string) => catalogOn(of(name)) }
   const keys = createKeyActivities(services as unknown as Services)
-  const moves = createMoves(services as unknown as Services)
+  const moves = createStorageClassActivities(services as unknown as Services)
   return {
     rotate: (dryRun = false, thaw = false) => inActivity(() => keys.rotateKeys({ source: 'orders', dryRun, thaw })),
     move: (id: string, storageClass: StorageClass) =>

@@ -3,8 +3,8 @@ import { execFileSync } from 'node:child_process'
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
-import { type Lock, missingFrom } from '../../scripts/complete-lock.ts'
-import { errorsPage } from '../../scripts/errors-reference.ts'
+import { type PackageLock, findMissingPackages } from '../../scripts/complete-lock.ts'
+import { renderErrorsReference } from '../../scripts/errors-reference.ts'
 import { ERRORS, type ErrorEntry, EXIT } from '../../src/core/errors.ts'
 
 const ROOT = join(import.meta.dirname, '..', '..')
@@ -21,7 +21,7 @@ describe('docs/errors.md', () => {
   })
 
   it('is what its generator writes: node scripts/errors-reference.ts', () => {
-    expect(read('docs/errors.md')).toBe(errorsPage())
+    expect(read('docs/errors.md')).toBe(renderErrorsReference())
   })
 })
 
@@ -41,7 +41,7 @@ describe('the tree', () => {
   })
 
   it('has a lock file that npm ci accepts on every platform: node scripts/complete-lock.ts', () => {
-    expect(Object.keys(missingFrom(JSON.parse(read('package-lock.json')) as Lock))).toEqual([])
+    expect(Object.keys(findMissingPackages(JSON.parse(read('package-lock.json')) as PackageLock))).toEqual([])
   })
 
   it('names no registry in its lock file', () => {

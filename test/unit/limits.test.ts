@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { bandwidthSchema } from '../../src/config/schema/limits.ts'
-import { createLimits, limitNow } from '../../workers/limits.ts'
+import { createLimits, createBandwidthSchedule } from '../../workers/limits.ts'
 
 it('the bandwidth is that of the first window that fits the moment, else the general one, else none', () => {
   let now = new Date('2026-11-20T12:00:00Z')
@@ -11,13 +11,13 @@ it('the bandwidth is that of the first window that fits the moment, else the gen
       { window: 'daily 00:00-24:00', limit: '20MB' },
     ],
   }
-  const limit = limitNow(bandwidthSchema.parse(given), () => now)
+  const limit = createBandwidthSchedule(bandwidthSchema.parse(given), () => now)
   expect(limit()).toBe(10 * 1024 ** 2)
   now = new Date('2026-11-20T18:00:00Z')
   expect(limit()).toBe(20 * 1024 ** 2)
   const office = { ...given, at: given.at.slice(0, 1) }
-  expect(limitNow(bandwidthSchema.parse(office), () => now)()).toBe(50 * 1024 ** 2)
-  expect(limitNow(bandwidthSchema.parse({ at: office.at }), () => now)()).toBeUndefined()
+  expect(createBandwidthSchedule(bandwidthSchema.parse(office), () => now)()).toBe(50 * 1024 ** 2)
+  expect(createBandwidthSchedule(bandwidthSchema.parse({ at: office.at }), () => now)()).toBeUndefined()
 })
 
 it('all concurrentBackups to a repository share its limits, and no other has them', () => {

@@ -6,7 +6,7 @@ import { spawn } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { createMigrateActivities } from '../../activities/migrate.ts'
 import type { Services } from '../../activities/services.ts'
-import { markOf, stopMarked } from '../../src/process/marked.ts'
+import { markerEnv, stopMarked } from '../../src/process/marked.ts'
 import { inActivity } from '../support/activity.ts'
 
 let dir: string
@@ -77,7 +77,7 @@ describe('a migration', () => {
 
   it('whose worker is gone is ended with all that it started, and nobody else is', async () => {
     const started = (mark: string) =>
-      spawn('sh', ['-c', 'trap "" TERM; sleep 60 & wait; sleep 60'], { env: { ...process.env, ...markOf(mark) } })
+      spawn('sh', ['-c', 'trap "" TERM; sleep 60 & wait; sleep 60'], { env: { ...process.env, ...markerEnv(mark) } })
     const own = started('workflow/run')
     const other = started('workflow/another-run')
     const ended = new Promise((done) => own.once('exit', (_, signal) => done(signal)))

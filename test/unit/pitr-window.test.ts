@@ -1,14 +1,14 @@
 /** What `pitrWindow` promises, over whole histories: backups, proofs, recoveries that leave a timeline, lost WAL, and a prune each minute. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import { choosePitrBase } from '../../src/core/planning.ts'
-import { objectionTo } from '../../src/core/points.ts'
-import { standingFailures } from '../../src/core/proofs.ts'
+import { describeVerificationFailure } from '../../src/core/points.ts'
+import { findUnclearedFailures } from '../../src/core/proofs.ts'
 import type { PointSummary } from '../../src/core/records.ts'
 import { planRetention } from '../../src/core/retention.ts'
-import { type Archive, branchesOf, formatLsn, segmentName } from '../../src/core/wal.ts'
-import { type ArchivedBackup, basesOfWindow, planWalExpiry } from '../../src/core/wal-expiry.ts'
+import { type WalArchiveListing, listBranchTimelines, formatLsn, segmentName } from '../../src/core/wal.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../src/core/wal-expiry.ts'
 import { NONE, point } from '../support/retention.ts'
 
 const SEGMENT = 16 * 1024 * 1024
@@ -30,7 +30,7 @@ class Cluster {
   segment = 1
   /** Where its timeline begins. */
   since = 1
-  archive: Archive = { segmentBytes: SEGMENT, segments: [], histories: {} }
+  archive: WalArchiveListing = { segmentBytes: SEGMENT, segments: [], histories: {} }
   taken: Taken[] = []
 
   write(lost: boolean): void {
@@ -44,7 +44,7 @@ class Cluster {
     const needs = type === 'incremental' && full ? [full.backup.label] : []
     const name = wal(this.timeline, this.segment)
     const time = at(this.minute + 0.5)
-    const id = pointId(time, type)
+    const id = formatPointId(time, type)
     this.taken.push({
       backup: {
         label: id,
@@ -79,7 +79,8 @@ class Cluster {
   }
 
   summaries = () => this.taken.map(({ summary }) => summary)
-  backups = () => this.taken.map(({ backup, summary }) => ({ ...backup, base: objectionTo(summary, this.summaries()) === undefined }))
+  backups = () =>
+    this.taken.map(({ backup, summary }) => ({ ...backup, base: describeVerificationFailure(summary, this.summaries()) === undefined }))
 
   /**
    * As the retention of a source does it: its points, the WAL from before the oldest backup, the WAL from before the window. A dry
@@ -88,9 +89,9 @@ class Cluster {
   prune(keepLast: number, asksArchive: boolean): number {
     const now = at(this.minute)
     const begins = now.getTime() - WINDOW_MINUTES * 60_000
-    const healthy = standingFailures(this.summaries()).length === 0
+    const healthy = findUnclearedFailures(this.summaries()).length === 0
     const rules = { ...NONE, keepLast, pitrWindow: `${WINDOW_MINUTES}m` }
-    const bases = asksArchive ? basesOfWindow(this.archive, this.backups(), begins) : []
+    const bases = asksArchive ? listWindowBaseLabels(this.archive, this.backups(), begins) : []
     const gone = planRetention(this.summaries(), rules, now, { healthy }).delete.filter(({ id }) => !bases.includes(id))
     this.taken = this.taken.filter(({ summary }) => !gone.some(({ id }) => id === summary.id))
     const oldest = this.taken[0]?.backup.walStart ?? ''
@@ -115,7 +116,7 @@ class Cluster {
         return false
       }
     }
-    return branchesOf(this.archive).flatMap((timeline) =>
+    return listBranchTimelines(this.archive).flatMap((timeline) =>
       moments.filter((time) => leads(time, timeline)).map((time) => `${time} on timeline ${timeline}`),
     )
   }

@@ -3,12 +3,12 @@ import { mkdir, mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { createProofActivities } from '../../activities/proof.ts'
+import { createVerifyActivities } from '../../activities/proof.ts'
 import type { Services } from '../../activities/services.ts'
 import { generateSigningKey } from '../../src/catalog/signing.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { encodeRepositoryId, REPOSITORY_ID_KEY } from '../../src/storage/repository-id.ts'
 import type { Store } from '../../src/storage/store.ts'
@@ -16,7 +16,7 @@ import { openServices } from '../../workers/services.ts'
 import { inActivity } from '../support/activity.ts'
 import { catalogOn, manifestOf, putArtifact, SIGNING } from '../support/catalog.ts'
 
-const idOf = (day: number) => pointId(new Date(Date.UTC(2026, 0, day)), 'scheduled')
+const idOf = (day: number) => formatPointId(new Date(Date.UTC(2026, 0, day)), 'scheduled')
 const ID = idOf(1)
 const REPOSITORY_ID = '0b7f3c1e-5a2d-4c8b-9e6f-1d2a3b4c5d6e'
 let dir: string
@@ -45,7 +45,7 @@ function servicesWith(privateKeyFile?: string): Services {
 
 const verify = (services: Services) =>
   inActivity(() =>
-    createProofActivities(services).proveRestore({ source: 'orders', id: ID, depth: 'list', keep: false, workflowId: 'w', runId: 'r' }),
+    createVerifyActivities(services).proveRestore({ source: 'orders', id: ID, depth: 'list', keep: false, workflowId: 'w', runId: 'r' }),
   )
 
 it.each(['SPACE_SHORT', 'STORE_DENIED', 'STORE_UNREACHABLE'] as const)('lists and verifies if every write fails with %s', async (code) => {

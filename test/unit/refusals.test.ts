@@ -4,11 +4,11 @@ import { createBackupActivities } from '../../activities/backup.ts'
 import { instanceDir } from '../../activities/instances.ts'
 import { createRestoreActivities } from '../../activities/restore.ts'
 import type { Services } from '../../activities/services.ts'
-import { groupOf } from '../../activities/sites.ts'
+import { getFailoverGroup } from '../../activities/sites.ts'
 import type { Config } from '../../src/config/schema.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'
 import { bucketSource } from '../../src/drivers/bucket/config.ts'
-import { createBucket } from '../../src/drivers/bucket/index.ts'
+import { createBucketDriver } from '../../src/drivers/bucket/index.ts'
 import { inActivity } from '../support/activity.ts'
 
 const config = (failoverGroups: object = {}) =>
@@ -82,7 +82,7 @@ describe('a refusal', () => {
 
   it.each(['beside', 'live'] as const)('of a bucket restore to a time lists the supported options (target: %s)', async (target) => {
     const photos = bucketSource.parse({ driver: 'bucket', repository: 'hot', bucket: 'photos', accessKeyId: 'id', secretAccessKey: 'key' })
-    const driver = async () => createBucket({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
+    const driver = async () => createBucketDriver({ config: photos, wiring: { source: 'photos', secret: async (reference) => reference } })
     const own = { ...config(), sources: { photos } }
     const { checkRestore } = createRestoreActivities({ ...services, config: own, driver, repositoryDriver: driver } as unknown as Services)
     const choice = { to: '2026-12-22T10:00:00Z' }
@@ -94,9 +94,9 @@ describe('a refusal', () => {
   })
 
   it('of a failover group names those that there are, or says that there is none', async () => {
-    const known = await refusalOf(() => groupOf(config({ shop: {}, till: {} }), 'shpo'))
+    const known = await refusalOf(() => getFailoverGroup(config({ shop: {}, till: {} }), 'shpo'))
     expect([known.code, known.next]).toEqual(['NOT_FOUND', 'choose one of shop, till'])
-    const none = await refusalOf(() => groupOf(config(), 'shop'))
+    const none = await refusalOf(() => getFailoverGroup(config(), 'shop'))
     expect([none.message, none.next]).toEqual([expect.stringContaining('failoverGroups is empty'), expect.stringContaining('docs/pair.md')])
   })
 })

@@ -3,11 +3,11 @@ import { Context } from '@temporalio/activity'
 import { expect, it } from 'vitest'
 import { createRestoreActivities } from '../../activities/restore.ts'
 import type { Services } from '../../activities/services.ts'
-import type { Filling } from '../../src/drivers/driver.ts'
+import type { InPlaceCommitContext } from '../../src/drivers/driver.ts'
 import { inActivity } from '../support/activity.ts'
 
 const live = {
-  swap: async (_manifest: unknown, _confirm: string, _oid: unknown, filling: Filling) => {
+  swap: async (_manifest: unknown, _confirm: string, _oid: unknown, filling: InPlaceCommitContext) => {
     await filling.stillWanted?.()
     return { database: 'orders' }
   },

@@ -2,7 +2,7 @@
 import { expect, it } from 'vitest'
 import type { Services } from '../../activities/services.ts'
 import { createSetActivities } from '../../activities/sets.ts'
-import { BESIDE } from '../../src/core/sets.ts'
+import { NEW_INSTANCE_FINGERPRINT } from '../../src/core/sets.ts'
 import { inActivity } from '../support/activity.ts'
 
 const fingerprintOf = (driver: object) =>
@@ -15,5 +15,5 @@ it('a driver whose points go over the live system says which one that is', async
 })
 
 it('a driver whose points are recovered beside replaces nothing, and keeps no set from being recovered', async () => {
-  expect(await fingerprintOf({ kind: 'postgres-physical' })).toBe(BESIDE)
+  expect(await fingerprintOf({ kind: 'postgres-physical' })).toBe(NEW_INSTANCE_FINGERPRINT)
 })

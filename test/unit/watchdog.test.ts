@@ -4,14 +4,14 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Context } from '@temporalio/activity'
 import { afterEach, describe, expect, onTestFinished, test, vi } from 'vitest'
-import { type RunningContext, withProgress } from '../../activities/context.ts'
+import { type AttemptContext, withProgress } from '../../activities/context.ts'
 import { withWatchdog } from '../../activities/watchdog.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import type { Node } from '../../src/drivers/raft-cluster/node.ts'
-import { listStage } from '../../src/drivers/raft-cluster/stage.ts'
-import { createTurns } from '../../src/pipeline/turns.ts'
+import type { RaftNode } from '../../src/drivers/raft-cluster/node.ts'
+import { listStagedFiles } from '../../src/drivers/raft-cluster/stage.ts'
+import { createSemaphore } from '../../src/pipeline/turns.ts'
 import { startDaemon } from '../../src/process/daemon.ts'
-import { groupAlive } from '../../src/process/group.ts'
+import { isGroupAlive } from '../../src/process/group.ts'
 import { readChunks } from '../../src/process/local-files.ts'
 import { createUsageProbe } from '../../src/process/usage.ts'
 import { until } from '../../src/process/wait.ts'
@@ -25,13 +25,13 @@ const never = () => new Promise<never>(() => {})
 const pause = (ms: number) => new Promise((resolve) => setTimeout(resolve, ms))
 
 /** Resolves with the result or the error. */
-const attempt = (body: (context: RunningContext) => Promise<unknown>, timeout = '15m') =>
+const attempt = (body: (context: AttemptContext) => Promise<unknown>, timeout = '15m') =>
   inActivity(() => withWatchdog(Context.current(), { source: 'shop', timeout }, () => withProgress(body))).catch((error: unknown) => error)
 
 describe('with a simulated clock', () => {
   afterEach(() => vi.useRealTimers())
 
-  async function afterAnHour(body: (context: RunningContext) => Promise<unknown>): Promise<unknown> {
+  async function afterAnHour(body: (context: AttemptContext) => Promise<unknown>): Promise<unknown> {
     vi.useFakeTimers()
     const outcome = attempt(body)
     await vi.advanceTimersByTimeAsync(60 * MINUTE)
@@ -39,7 +39,7 @@ describe('with a simulated clock', () => {
   }
 
   test('aborts the signal and fails without a retry, even if the driver ignores the signal', async () => {
-    let seen: RunningContext | undefined
+    let seen: AttemptContext | undefined
     const outcome = await afterAnHour((context) => {
       seen = context
       return never()
@@ -78,7 +78,7 @@ describe('with a simulated clock', () => {
 
   test('does not count waiting for a slot, and frees the slot of a stalled attempt', async () => {
     vi.useFakeTimers()
-    const turns = createTurns(1)
+    const turns = createSemaphore(1)
     void turns.run(() => pause(30 * MINUTE))
     const outcomes = Promise.all([attempt(() => turns.run(never)), attempt(() => turns.run(async () => 'done'))])
     await vi.advanceTimersByTimeAsync(60 * MINUTE)
@@ -119,7 +119,7 @@ test('kills a program that was started without the abort signal', async () => {
     return never()
   }, '1s')
   expect(outcome).toMatchObject({ code: 'STALLED', message: expect.stringContaining('waiting for: sleep') })
-  expect(groupAlive(pid)).toBe(false)
+  expect(isGroupAlive(pid)).toBe(false)
 })
 
 test('sees the work of a silent program in its child process', async () => {
@@ -135,6 +135,6 @@ test('sees the work of a silent program in its child process', async () => {
 
 test('a remote node of a Raft cluster may hash its files for longer than the stall timeout', async () => {
   // Like ssh, this shell uses no CPU time and prints nothing while the node works.
-  const node = { shell: ['sh', '-c', 'exec sleep 3'] } as unknown as Node
-  expect(await attempt(({ signal }) => listStage(node, '/stage', signal), '1s')).toEqual([])
+  const node = { shell: ['sh', '-c', 'exec sleep 3'] } as unknown as RaftNode
+  expect(await attempt(({ signal }) => listStagedFiles(node, '/stage', signal), '1s')).toEqual([])
 })

@@ -3,7 +3,7 @@ import { ActivityFailure, ChildWorkflowFailure, TimeoutFailure, type TimeoutType
 import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
 import { failureOf } from '../../src/runs/failure.ts'
-import { unanswered } from '../../workflows/lib/failure.ts'
+import { explainMissingWorker } from '../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
@@ -12,7 +12,7 @@ const timedOut = (type: TimeoutType) => {
 const shown = (error: unknown) => failureOf(new WorkflowFailedError('Workflow execution failed', error as Error, 'NON_RETRYABLE_FAILURE'))
 
 test('a step that no worker took names the host, or what lives there, and what to start', () => {
-  expect(shown(unanswered(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
+  expect(shown(explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east'))).toEqual({
     code: 'WORKER_UNREACHABLE',
     message: 'shop: no worker began the step fingerprintOf in time',
     object: 'db-east',
@@ -26,14 +26,15 @@ test('a step that no worker took names the host, or what lives there, and what t
     'TIMEOUT',
     timedOut('SCHEDULE_TO_START'),
   )
-  expect(shown(unanswered(inChild, 'shop'))).toMatchObject({ code: 'WORKER_UNREACHABLE', object: 'shop' })
+  expect(shown(explainMissingWorker(inChild, 'shop'))).toMatchObject({ code: 'WORKER_UNREACHABLE', object: 'shop' })
 })
 
 test('said once, it is not said again by the runs around it', () => {
-  const said = unanswered(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east')
-  expect(unanswered(said, 'everything')).toBe(said)
+  const said = explainMissingWorker(timedOut('SCHEDULE_TO_START'), 'shop', 'db-east')
+  expect(explainMissingWorker(said, 'everything')).toBe(said)
 })
 
 test('a step that was taken and took too long, or failed, stays what it is', () => {
-  for (const error of [timedOut('HEARTBEAT'), timedOut('START_TO_CLOSE'), new Error('away')]) expect(unanswered(error, 'shop')).toBe(error)
+  for (const error of [timedOut('HEARTBEAT'), timedOut('START_TO_CLOSE'), new Error('away')])
+    expect(explainMissingWorker(error, 'shop')).toBe(error)
 })

@@ -1,5 +1,5 @@
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import type { AdoptResult } from '../../src/contract/results.ts'
+import type { ImportResult } from '../../src/contract/results.ts'
 import { endOf, refused, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -29,7 +29,7 @@ async function adopt(fakes: Fakes, input: object = {}) {
   return stage.play(own, async () => {
     const args = [{ source: 'orders', from: ['/var/backups'], requestedBy: 'ana', ...input }]
     const run = await stage.client.workflow.start('adopt', { taskQueue: 'holdfast', workflowId: `adopt-${++serial}`, args })
-    return (await run.result().catch(() => endOf(run.result()))) as AdoptResult & { outcome: string; code?: string; message?: string }
+    return (await run.result().catch(() => endOf(run.result()))) as ImportResult & { outcome: string; code?: string; message?: string }
   })
 }
 

@@ -5,7 +5,7 @@ import { join } from 'node:path'
 import { Client, Connection, ScheduleNotFoundError } from '@temporalio/client'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { missingAttributes } from '../../src/runs/attributes.ts'
+import { listMissingSearchAttributes } from '../../src/runs/attributes.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { holdfast as program } from '../unit/cli/support.ts'
 
@@ -43,7 +43,7 @@ sources: { orders: { driver: postgres-logical, connection: "host=127.0.0.1", rep
 it('apply --no-schedules makes the search attributes, and touches no schedule, neither one that is wanted nor one that is not', async () => {
   await configure('{ logical: { calendar: "daily 03:30" } }')
   const { code, searchAttributes, create } = await ask('--no-schedules')
-  expect([code, create, await missingAttributes(client)]).toEqual([EXIT.ok, [], []])
+  expect([code, create, await listMissingSearchAttributes(client)]).toEqual([EXIT.ok, [], []])
   expect(searchAttributes).toContain('HoldfastSource')
   const schedule = client.schedule.getHandle(ID)
   await expect(schedule.describe()).rejects.toThrow(ScheduleNotFoundError)

@@ -8,13 +8,13 @@ import { afterAll, beforeAll, beforeEach, describe, expect, test } from 'vitest'
 import { createPublishActivities } from '../../activities/publish.ts'
 import type { Services } from '../../activities/services.ts'
 import { dataPrefix, manifestKey, reservationKey } from '../../src/catalog/keys.ts'
-import { stage as stageCapture } from '../../src/catalog/staged.ts'
+import { writeStagedBackup as stageCapture } from '../../src/catalog/staged.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { logicalSource, physicalSource } from '../../src/config/schema.ts'
 import { type RunView, viewQuery } from '../../src/contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { EXIT } from '../../src/core/errors.ts'
-import type { Reference } from '../../src/core/records.ts'
+import type { EngineBackupReference } from '../../src/core/records.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'
 import type { Store } from '../../src/storage/store.ts'
@@ -240,7 +240,7 @@ test('a backup that a restore or a new timeline waits for goes before ordinary o
 describe('publishing', () => {
   const KEY = manifestKey('orders', POINT)
 
-  const REFERENCE: Reference = {
+  const REFERENCE: EngineBackupReference = {
     engine: 'pgbackrest',
     stanza: 'orders',
     repoPath: '/repo',
@@ -268,7 +268,7 @@ describe('publishing', () => {
   }
 
   /** A repository with a capture of `POINT`, and the step that publishes it. */
-  async function captured({ head, put }: Delays, reference?: Reference) {
+  async function captured({ head, put }: Delays, reference?: EngineBackupReference) {
     const store = createMemoryStore()
     await catalogOn(store).reserveId('orders', 'manual', new Date('2026-01-15T12:00:00Z'))
     const artifacts = reference ? [] : [await putArtifact(store, 'orders', POINT)]

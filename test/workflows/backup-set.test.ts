@@ -1,5 +1,5 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import type { PlannedMember, Taken } from '../../activities/sets.ts'
+import type { PlannedSetMember, SetMemberBackup } from '../../activities/sets.ts'
 import { createGate, endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -9,12 +9,12 @@ beforeAll(async () => {
 })
 afterAll(async () => stage?.close())
 
-const member = (name: string, more: Partial<PlannedMember> = {}): PlannedMember => ({ name, required: true, after: [], ...more })
+const member = (name: string, more: Partial<PlannedSetMember> = {}): PlannedSetMember => ({ name, required: true, after: [], ...more })
 
 interface Recorded {
-  taken: Taken[]
+  taken: SetMemberBackup[]
 }
-function setFakes(members: PlannedMember[], own: Fakes = {}): { fakes: Fakes; recorded: Recorded[] } {
+function setFakes(members: PlannedSetMember[], own: Fakes = {}): { fakes: Fakes; recorded: Recorded[] } {
   const recorded: Recorded[] = []
   const fakes = sourceFakes({
     planSet: async () => ({ members, parallel: 2 }),

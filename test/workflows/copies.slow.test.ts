@@ -2,9 +2,9 @@
 import { rename, rm } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
-import { copyPoint } from '../../src/catalog/copy.ts'
+import { replicatePoint } from '../../src/catalog/copy.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { verifier } from '../support/catalog.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
@@ -29,7 +29,7 @@ const run = async (type: string, input?: object) => (await start(type, input)).r
 const outcomeOf = async (handle: WorkflowHandle) => (await handle.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
 
 /** An id of so many days ago. */
-const daysAgo = (days: number) => pointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
+const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
 
 async function open(...lines: string[]): Promise<CopiedSource> {
   source = await copiedSource(...lines)
@@ -211,7 +211,7 @@ describe('a restore', () => {
     const orders = await open('copies: [dr]')
     const { id, artifacts } = await orders.take(daysAgo(1))
     const [hot, dr] = [await createFolderStore(orders.pathOf('hot')), await createFolderStore(orders.pathOf('dr'))]
-    await copyPoint({ store: hot, verifier }, dr, { source: 'orders', id })
+    await replicatePoint({ store: hot, verifier }, dr, { source: 'orders', id })
     return { orders, id, key: artifacts[0]?.key ?? '' }
   }
 

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import type { WorkflowHandle } from '@temporalio/client'
 import type { FailbackReport, LostWrites } from '../../src/contract/failover.ts'
-import { approve, type Ended, reject, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
+import { approve, type RunCompletion, reject, retryStep, type RunView, skipStep, viewQuery } from '../../src/contract/messages.ts'
 import { until } from '../../src/process/wait.ts'
 import { pairFakes } from '../support/workflows/pair.ts'
 import { refused, sourceFakes } from '../support/workflows/source.ts'
@@ -51,7 +51,7 @@ const viewed = (run: WorkflowHandle, check: (view: RunView) => boolean) =>
     { timeoutMs: 60_000, everyMs: 50, what: 'the view' },
   )
 const parked = (run: WorkflowHandle) => viewed(run, (view) => view.awaiting?.what === STEP)
-const resultOf = (run: WorkflowHandle) => run.result() as Promise<FailbackReport & Ended>
+const resultOf = (run: WorkflowHandle) => run.result() as Promise<FailbackReport & RunCompletion>
 
 for (const [what, lost, why] of [
   ['is not known', UNKNOWN, 'the WAL is damaged'],

@@ -6,10 +6,10 @@ import { afterAll, afterEach, beforeAll, beforeEach, expect, test } from 'vitest
 import { createBackupActivities } from '../../activities/backup.ts'
 import { toFailure } from '../../activities/errors.ts'
 import { createKeyActivities } from '../../activities/keys.ts'
-import { createProofActivities } from '../../activities/proof.ts'
+import { createVerifyActivities } from '../../activities/proof.ts'
 import type { Services } from '../../activities/services.ts'
 import { rotationsPrefix } from '../../src/catalog/keys.ts'
-import { lastKeyCheck } from '../../src/state/key-check.ts'
+import { findLastKeyCheck } from '../../src/state/key-check.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { parseConfig } from '../../src/config/load.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
@@ -89,7 +89,7 @@ function workerWith(known: Keys) {
   const services = openServices(parseConfig(JSON.stringify(configOf(known)), 'holdfast.yaml'))
   opened.push(services)
   const wired: Services = { ...services, client: stage.client }
-  const real = { ...createBackupActivities(wired), ...createProofActivities(wired), ...createKeyActivities(wired) }
+  const real = { ...createBackupActivities(wired), ...createVerifyActivities(wired), ...createKeyActivities(wired) }
   return { services, activities: sourceFakes({ ...real, listSources: async () => ['plans', 'settings'] }) }
 }
 type Worker = ReturnType<typeof workerWith>
@@ -252,7 +252,7 @@ async function statusText(): Promise<string> {
 
 onStage('a look that failed stays in sight until one at all sources ends well', async () => {
   const seen = async (ended: string) => {
-    const found = () => lastKeyCheck(stage.client)
+    const found = () => findLastKeyCheck(stage.client)
     return until(async () => ((await found())?.workflowId === ended ? found() : undefined), {
       timeoutMs: 60_000,
       everyMs: 250,
@@ -274,7 +274,7 @@ onStage('a look that failed stays in sight until one at all sources ends well', 
     return false
   }
   await until(listed, { timeoutMs: 60_000, everyMs: 250, what: one })
-  expect(await lastKeyCheck(stage.client)).toMatchObject({ workflowId: failed })
+  expect(await findLastKeyCheck(stage.client)).toMatchObject({ workflowId: failed })
 
   expect(await seen(await look(old))).toMatchObject({ ok: true })
   expect(await statusText()).not.toContain('could not decrypt')

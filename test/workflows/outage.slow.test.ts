@@ -2,7 +2,7 @@
 import { access, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { Ended } from '../../src/contract/messages.ts'
+import type { RunCompletion } from '../../src/contract/messages.ts'
 import type { RecoveryReport, RestoreReport } from '../../src/contract/results.ts'
 import { processesIn } from '../../src/process/in-folder.ts'
 import { withClient } from '../support/session.ts'
@@ -17,7 +17,7 @@ beforeAll(async () => {
 afterAll(async () => source?.destroy())
 
 const recover = (target: object = { latest: true }, tables = ['public.kept']) =>
-  source.run<RecoveryReport & Ended>('pointInTimeRecovery', { source: 'shop', target, tables })
+  source.run<RecoveryReport & RunCompletion>('pointInTimeRecovery', { source: 'shop', target, tables })
 const discard = (instance: string, name = 'shop') => source.run<{ host?: string }>('discardInstance', { source: name, instance })
 const folderOf = ({ instance, host = '' }: { instance: string; host?: string }) => join(source.scratchDir, host, instance)
 const isThere = (path: string) =>
@@ -35,7 +35,7 @@ test('four backups on the host of the primary keep no failover and no recovery f
       const { raw } = await source.client.workflow.getHandle(workflowId, runId).describe()
       return (raw.pendingActivities ?? []).map(({ heartbeatDetails }) => String(heartbeatDetails?.payloads?.[0]?.data ?? ''))
     }
-    const backups = [1, 2, 3, 4, 5].map((n) => source.run<Ended>('backup', { source: `slow${n}` }))
+    const backups = [1, 2, 3, 4, 5].map((n) => source.run<RunCompletion>('backup', { source: `slow${n}` }))
     let waiting: string[] = []
     const fifthWaits = async () => {
       const said: string[] = []

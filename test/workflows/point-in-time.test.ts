@@ -2,7 +2,7 @@
 import { rename } from 'node:fs/promises'
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, afterEach, beforeAll, describe, expect, test } from 'vitest'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
 import { type CopiedSource, copiedSource } from '../support/workflows/copied.ts'
 import { endOf, refused } from '../support/workflows/source.ts'
@@ -22,7 +22,7 @@ const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 
 const daysAgo = (days: number) => new Date(Date.now() - days * 86_400_000)
-const idOf = (days: number) => pointId(daysAgo(days), 'scheduled')
+const idOf = (days: number) => formatPointId(daysAgo(days), 'scheduled')
 const recover = (days: number, more = {}) => run('pointInTimeRecovery', { target: { time: daysAgo(days).toISOString() }, ...more })
 
 /** A point of five days ago and one of yesterday, both with their copies in dr. */

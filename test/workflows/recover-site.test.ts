@@ -1,6 +1,6 @@
 /** A whole set brought back, with restores that play their part. */
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { BESIDE, type SetMember } from '../../src/core/sets.ts'
+import { NEW_INSTANCE_FINGERPRINT, type SetMember } from '../../src/core/sets.ts'
 import { endOf, POINT, refused, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
 
@@ -69,7 +69,7 @@ test('members come back one after the other in their order, each over the very s
 
 test('a member whose points go over no live system is brought back beside, in its place in the order, and a person is told to go on', async () => {
   const restored: string[] = []
-  const fingerprintOf = async ({ source }: { source: string }) => (source === 'db' ? BESIDE : `fp-${source}`)
+  const fingerprintOf = async ({ source }: { source: string }) => (source === 'db' ? NEW_INSTANCE_FINGERPRINT : `fp-${source}`)
   const asked: unknown[] = []
   const restoreAside = async (input: Record<string, unknown>) => {
     asked.push([input['source'], input['target'], restored.length])

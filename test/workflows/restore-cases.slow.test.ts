@@ -1,7 +1,7 @@
 /** Less common cases of restores and verifications. restore.test.ts has the main paths. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { type Ended, lockQuery, type LockView } from '../../src/contract/messages.ts'
+import { type RunCompletion, lockQuery, type LockView } from '../../src/contract/messages.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { pairFakes, PLAN } from '../support/workflows/pair.ts'
@@ -323,7 +323,7 @@ describe('a restore over a pair', () => {
       workflowId: `restore-pair-${++count}`,
       args: [{ source: 'shop', recoveryPoint: POINT, requestedBy: 'ana', target: 'live', confirm: FINGERPRINT, safetyBackup: false }],
     })
-  const done = async () => (await (await restore()).result()) as RestoreReport & Ended
+  const done = async () => (await (await restore()).result()) as RestoreReport & RunCompletion
   const failed = async () => endOf((await restore()).result())
 
   test('the other side serves until the copy is whole, is fenced before the data change, and follows once they have', async () => {

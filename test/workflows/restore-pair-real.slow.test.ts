@@ -4,10 +4,10 @@
  */
 import { readdir, rm } from 'node:fs/promises'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { causesOf } from '../../scripts/causes.ts'
+import { formatErrorChain } from '../../scripts/causes.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
 import { OS_USER } from '../../scripts/toolbox/postgres.ts'
-import type { Ended } from '../../src/contract/messages.ts'
+import type { RunCompletion } from '../../src/contract/messages.ts'
 import type { BackupResult, RestoreReport, RetentionReport } from '../../src/contract/results.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { createPgbackrest } from '../../src/drivers/postgres-physical/pgbackrest.ts'
@@ -91,7 +91,7 @@ describe('backups that are given up', () => {
 
 const restored = (input: object) =>
   source.served(ALL_ROLES, () =>
-    source.run<RestoreReport & Ended>('restore', {
+    source.run<RestoreReport & RunCompletion>('restore', {
       source: 'shop',
       recoveryPoint: point,
       target: 'live',
@@ -132,7 +132,9 @@ const lose = async (site: PairSite) => {
 it('is refused where only the standby is left, which may have what no archive has; and brings both back where both have lost everything', async () => {
   await source.services.driver('shop').then((driver) => driver.switchWal?.())
   await lose(east)
-  const refusal = await restored({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) => causesOf(error))
+  const refusal = await restored({ to: 'latest', confirm: `east:${east.config.dataDir}:absent` }).catch((error: unknown) =>
+    formatErrorChain(error),
+  )
   expect(refusal).toContain('west may have data that no archive has')
   expect(await notes(west)).toEqual(['before', 'since'])
   await lose(west)

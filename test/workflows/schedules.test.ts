@@ -7,7 +7,7 @@ import type { Config } from '../../src/config/schema.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { WORKFLOWS } from '../../src/contract/inputs.ts'
 import { until } from '../../src/process/wait.ts'
-import { lookAtSchedules } from '../../src/state/schedules.ts'
+import { inspectSchedules } from '../../src/state/schedules.ts'
 import { connectClient } from '../../src/temporal/connection.ts'
 import { planSchedules, reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
@@ -254,7 +254,7 @@ describe('reconciling', { timeout: 300_000 }, () => {
     await listed(['holdfast/orders/retention'])
     const there: ScheduleSummary[] = []
     for await (const one of client.schedule.list()) there.push(one)
-    const look = (now: number) => lookAtSchedules(client, hourly, there, now)
+    const look = (now: number) => inspectSchedules(client, hourly, there, now)
     const [full, retention] = await look(Date.now())
     // It is configured, and nobody has made it: holdfast apply does.
     expect(full).toMatchObject({ schedule: 'orders/full', missedAt: expect.any(String) })

@@ -5,9 +5,9 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { viewQuery } from '../../src/contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
-import { pointId } from '../../src/core/ids.ts'
+import { formatPointId } from '../../src/core/ids.ts'
 import { until } from '../../src/process/wait.ts'
-import { readAll } from '../../src/storage/store.ts'
+import { readObject } from '../../src/storage/store.ts'
 import { type ArchivingS3, startArchivingS3 } from '../support/archived.ts'
 import { type ArchivedSource, archivedSource } from '../support/workflows/archived.ts'
 import { failing } from '../support/workflows/failing.ts'
@@ -26,7 +26,7 @@ const start = (type: string, input: object = {}): Promise<WorkflowHandle> =>
 const run = async (type: string, input?: object) => (await start(type, input)).result()
 
 /** An id of so many days ago. */
-const daysAgo = (days: number) => pointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
+const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'scheduled')
 
 describe('storage classes', () => {
   let s3: ArchivingS3
@@ -91,7 +91,7 @@ describe('storage classes', () => {
       await orders.take(daysAgo(1))
       const { key = '' } = artifacts[0] ?? {}
       const Key = `kept here/${key}`
-      const Body = Buffer.alloc((await readAll(orders.store, key)).length, 'x')
+      const Body = Buffer.alloc((await readObject(orders.store, key)).length, 'x')
       await s3.client.send(new PutObjectCommand({ Bucket: orders.bucket, Key, Body, ChecksumAlgorithm: 'CRC32' }))
       await stage.play(orders.fakes, async () => {
         const retention = await start('retention')

@@ -10,15 +10,15 @@ import {
 } from '@temporalio/workflow'
 import type { LockActivities } from '../../activities/lock.ts'
 import { type LockAnswer, lockAnswerSignal, preemptSignal, releaseSignal } from '../../src/contract/messages.ts'
-import { PRIORITY, type Work } from '../../src/contract/vocabulary.ts'
-import { failure } from './failure.ts'
-import { control } from './options.ts'
-import type { View } from './view.ts'
+import { PRIORITY, type OperationKind } from '../../src/contract/vocabulary.ts'
+import { workflowFailure } from './failure.ts'
+import { CONTROL_OPTIONS } from './options.ts'
+import type { ProgressReporter } from './view.ts'
 
-const { acquireLock } = proxyActivities<LockActivities>(control)
+const { acquireLock } = proxyActivities<LockActivities>(CONTROL_OPTIONS)
 
 export interface LockOptions {
-  work: Work
+  work: OperationKind
   /** If true, waits for the holder instead of failing with BUSY. */
   wait: boolean
   /** Resources that are never waited for, even with `wait`. For example, a second failover must not start when the first one ends. */
@@ -28,12 +28,12 @@ export interface LockOptions {
   /** Describes this run to other runs that wait for the lock. */
   what: string
   /** If set, shows the holder that this run waits for. */
-  view?: View
+  view?: ProgressReporter
 }
 
 /** The lock answers by resource. Module-level, because a signal has only one handler, which nested `withLocks` calls share. */
 const answers = new Map<string, LockAnswer>()
-const takenBy = new Map<string, (by: string) => void>()
+const preemptHandlers = new Map<string, (by: string) => void>()
 
 /**
  * Runs `body` while holding all resources, and always releases them. Acquires them in a fixed order to prevent deadlocks.
@@ -46,11 +46,11 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
   let preemptedBy: string | undefined
   const scope = new CancellationScope()
   setHandler(lockAnswerSignal, (answer) => void answers.set(answer.resource, answer))
-  setHandler(preemptSignal, ({ resource, by }) => takenBy.get(resource)?.(by))
-  const asked: string[] = []
+  setHandler(preemptSignal, ({ resource, by }) => preemptHandlers.get(resource)?.(by))
+  const requested: string[] = []
   const take = async (resource: string): Promise<void> => {
-    asked.push(resource)
-    takenBy.set(resource, (by) => {
+    requested.push(resource)
+    preemptHandlers.set(resource, (by) => {
       preemptedBy ??= by
       scope.cancel()
     })
@@ -69,12 +69,12 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
     })
   } catch (error) {
     if (preemptedBy && isCancellation(error))
-      throw failure('PREEMPTED', `Stopped by ${preemptedBy}, which takes priority`, { object: preemptedBy })
+      throw workflowFailure('PREEMPTED', `Stopped by ${preemptedBy}, which takes priority`, { object: preemptedBy })
     throw error
   } finally {
     await CancellationScope.nonCancellable(async () => {
-      for (const resource of asked) {
-        takenBy.delete(resource)
+      for (const resource of requested) {
+        preemptHandlers.delete(resource)
         await getExternalWorkflowHandle(`lock/${resource}`)
           .signal(releaseSignal, { workflowId, runId })
           .catch(() => undefined)
@@ -86,12 +86,12 @@ export async function withLocks<T>(resources: string[], options: LockOptions, bo
 /** Resolves when this run holds the resource. Throws BUSY if the request is refused. */
 async function takeLock(resource: string, { work, wait, never = [], what, view }: LockOptions): Promise<void> {
   const { workflowId, runId, parent } = workflowInfo()
-  const who = { workflowId, runId, ...(parent && { parent: { workflowId: parent.workflowId, runId: parent.runId } }) }
+  const requester = { workflowId, runId, ...(parent && { parent: { workflowId: parent.workflowId, runId: parent.runId } }) }
   answers.delete(resource)
-  const asked = await acquireLock.executeWithOptions({ summary: `lock ${resource}` }, [
-    { resource, ...who, work, priority: PRIORITY[work], wait: wait && !never.includes(resource), what },
+  const response = await acquireLock.executeWithOptions({ summary: `lock ${resource}` }, [
+    { resource, ...requester, work, priority: PRIORITY[work], wait: wait && !never.includes(resource), what },
   ])
-  if (view && asked?.behind !== undefined && !answers.has(resource)) view.waitFor(asked.behind)
+  if (view && response?.behind !== undefined && !answers.has(resource)) view.waitFor(response.behind)
   try {
     await condition(() => answers.has(resource))
   } finally {
@@ -99,7 +99,7 @@ async function takeLock(resource: string, { work, wait, never = [], what, view }
   }
   const answer = answers.get(resource)
   if (answer?.granted) return
-  throw failure('BUSY', `${resource} is busy: ${answer?.holder ?? 'another run'} since ${answer?.since ?? 'a moment'}`, {
+  throw workflowFailure('BUSY', `${resource} is busy: ${answer?.holder ?? 'another run'} since ${answer?.since ?? 'a moment'}`, {
     object: resource,
     ...(answer?.holderId && { next: `wait for it, or cancel it: holdfast cancel ${answer.holderId}` }),
     details: { holder: answer?.holder },

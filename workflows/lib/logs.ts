@@ -2,10 +2,10 @@
 import type { ActivityInterfaceFor } from '@temporalio/workflow'
 import type { RetentionActivities } from '../../activities/retention.ts'
 import type { RetentionReport } from '../../src/contract/results.ts'
-import type { LogPlan } from '../../src/core/log-expiry.ts'
+import type { LogPrunePlan } from '../../src/core/log-expiry.ts'
 
 /** The context for pruning one source. Each step writes its audit record with `remember` before the next step starts. */
-export interface Pruning {
+export interface PruneContext {
   /** With `repository`, that replica repository is pruned. */
   at: { source: string; repository?: string }
   dryRun: boolean
@@ -18,16 +18,16 @@ export interface Pruning {
  * Prunes each `holdfast wal-push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
  * deletion.
  */
-export async function pruneLogs(
-  { at, dryRun, plan, activities, remember }: Pruning,
-  leaving: string[],
+export async function pruneWalArchives(
+  { at, dryRun, plan, activities, remember }: PruneContext,
+  prunedIds: string[],
 ): Promise<Pick<RetentionReport, 'logs'>> {
   const { keepLogs = [] } = plan
-  const logs: LogPlan[] = []
+  const logs: LogPrunePlan[] = []
   for (const { archive, keep } of keepLogs) {
     const request = { ...at, archive, keep }
     const summary = `log ${archive} of before the last ${keep}`
-    let log = await activities.planLog.executeWithOptions({ summary }, [{ ...request, leaving }])
+    let log = await activities.planLog.executeWithOptions({ summary }, [{ ...request, leaving: prunedIds }])
     if (!dryRun && log.last !== undefined) {
       const { segments, last } = log
       const left = await activities.removeLog.executeWithOptions({ summary: `${segments} segments of ${archive}` }, [{ ...request, last }])
@@ -40,7 +40,7 @@ export async function pruneLogs(
 }
 
 /** Summarizes the pruned archives for the progress display. */
-export function logsOf({ logs = [] }: RetentionReport, dryRun: boolean): string {
+export function describePrunedArchives({ logs = [] }: RetentionReport, dryRun: boolean): string {
   return logs
     .map(({ archive, segments, left, locked }) => {
       if (left !== undefined) return `; none of ${archive}: ${left}`

@@ -1,34 +1,34 @@
 /** Defines the task queues, timeouts and retry policies of activities. */
 import { ActivityCancellationType, type ActivityOptions } from '@temporalio/workflow'
-import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, PRIORITY, type Work } from '../../src/contract/vocabulary.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, PRIORITY, type OperationKind } from '../../src/contract/vocabulary.ts'
 
 /** Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL. */
-const wait = { cancellationType: ActivityCancellationType.WAIT_CANCELLATION_COMPLETED }
+const WAIT_FOR_CANCELLATION = { cancellationType: ActivityCancellationType.WAIT_CANCELLATION_COMPLETED }
 
 /** Options for short activities on the control queue, such as catalog reads, locks and DNS updates. */
-export const control: ActivityOptions = {
-  ...wait,
+export const CONTROL_OPTIONS: ActivityOptions = {
+  ...WAIT_FOR_CANCELLATION,
   taskQueue: CONTROL_QUEUE,
   startToCloseTimeout: '2m',
   heartbeatTimeout: '12s',
   retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '20s', maximumAttempts: 6 },
 }
 /** Options for data transfers. The heartbeat timeout is short enough for a preemption to take effect within ten seconds. */
-const movement: ActivityOptions = {
-  ...wait,
+const TRANSFER_OPTIONS: ActivityOptions = {
+  ...WAIT_FOR_CANCELLATION,
   // One day of work, plus one day of waiting for a free slot on the worker.
   startToCloseTimeout: '48h',
   heartbeatTimeout: '10s',
   retry: { initialInterval: '2s', backoffCoefficient: 3, maximumInterval: '1m', maximumAttempts: 4 },
 }
 /** Options for data transfers on the shared data queue. */
-export const data: ActivityOptions = { ...movement, taskQueue: DATA_QUEUE }
+export const DATA_OPTIONS: ActivityOptions = { ...TRANSFER_OPTIONS, taskQueue: DATA_QUEUE }
 /**
  * Returns the options for a data transfer on `host`, or on any data worker. `work` sets the priority for the worker's concurrency limit.
  * Workers accept every task immediately, so a schedule-to-start timeout on a host means that no worker is running.
  */
-export const dataOn = (host: string | undefined, work: Work): ActivityOptions => ({
-  ...(host ? { ...movement, taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : data),
+export const dataOptions = (host: string | undefined, work: OperationKind): ActivityOptions => ({
+  ...(host ? { ...TRANSFER_OPTIONS, taskQueue: hostQueue(host), scheduleToStartTimeout: '90s' } : DATA_OPTIONS),
   priority: { priorityKey: Math.max(1, 1 + PRIORITY.restore - PRIORITY[work]) },
 })
 /**
@@ -36,8 +36,8 @@ export const dataOn = (host: string | undefined, work: Work): ActivityOptions =>
  *
  * @param timeout - Overrides the schedule-to-start (`start`) and start-to-close (`close`) timeouts.
  */
-export const onHost = (host: string, timeout: { start?: string; close?: string } = {}): ActivityOptions => ({
-  ...wait,
+export const hostOptions = (host: string, timeout: { start?: string; close?: string } = {}): ActivityOptions => ({
+  ...WAIT_FOR_CANCELLATION,
   taskQueue: hostQueue(host),
   scheduleToStartTimeout: (timeout.start ?? '15s') as never,
   startToCloseTimeout: (timeout.close ?? '5m') as never,
@@ -45,8 +45,8 @@ export const onHost = (host: string, timeout: { start?: string; close?: string }
   retry: { initialInterval: '500ms', backoffCoefficient: 2, maximumInterval: '10s', maximumAttempts: 3 },
 })
 /** Options for rollback activities on the control queue, which are retried without limit. */
-export const compensation: ActivityOptions = {
-  ...wait,
+export const ROLLBACK_OPTIONS: ActivityOptions = {
+  ...WAIT_FOR_CANCELLATION,
   taskQueue: CONTROL_QUEUE,
   startToCloseTimeout: '5m',
   heartbeatTimeout: '30s',
@@ -56,9 +56,9 @@ export const compensation: ActivityOptions = {
  * Returns the options for a rollback on `host`, or on any data worker. Fails after 15 seconds if the host has no worker, because a failover
  * may be waiting for this run's locks.
  */
-export const undoOn = (host: string | undefined): ActivityOptions =>
+export const rollbackOptions = (host: string | undefined): ActivityOptions =>
   host
-    ? { ...compensation, taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
-    : { ...compensation, taskQueue: DATA_QUEUE }
+    ? { ...ROLLBACK_OPTIONS, taskQueue: hostQueue(host), scheduleToStartTimeout: '15s', heartbeatTimeout: '10s' }
+    : { ...ROLLBACK_OPTIONS, taskQueue: DATA_QUEUE }
 /** Limits a cleanup to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
-export const cleanupOf = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })
+export const withCleanupDeadline = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })

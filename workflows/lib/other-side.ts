@@ -3,20 +3,20 @@
  * back the replaced data, and is rebuilt afterwards.
  */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { PairActivities } from '../../activities/pair.ts'
+import type { FailoverActivities } from '../../activities/pair.ts'
 import type { SiteFacts, StandbyReport } from '../../src/contract/failover.ts'
 import { runChild } from './child.ts'
-import { failure, rootFailure } from './failure.ts'
-import { stepsOn } from './hosts.ts'
-import { lookAtAll, planFor } from './look.ts'
-import { control } from './options.ts'
+import { workflowFailure, rootFailure } from './failure.ts'
+import { activitiesOnHost } from './hosts.ts'
+import { probeAllSites, probeAndPlan } from './look.ts'
+import { CONTROL_OPTIONS } from './options.ts'
 import type { Saga } from './saga.ts'
-import type { View } from './view.ts'
+import type { ProgressReporter } from './view.ts'
 
-const { describeGroup } = proxyActivities<PairActivities>(control)
+const { describeGroup } = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 
 /** The actions on the standby site, in the order in which a restore calls them. */
-export interface OtherSide {
+export interface StandbyDuringRestore {
   /** Fences the standby. Call it right before the commit. */
   fence(): Promise<void>
   /** Notes that the commit succeeded. A rollback no longer restarts the standby with its old data. */
@@ -25,16 +25,16 @@ export interface OtherSide {
   follow(requestedBy: string): Promise<{ notes: string[]; warnings: string[] }>
 }
 
-interface Restoring {
+interface StandbyRestoreContext {
   group: string
   /** The host of the site that is restored. */
   host: string | undefined
-  view: View
+  view: ProgressReporter
   saga: Saga
 }
 
 /** The state of the standby. From `fenced` on, the primary's data may have been replaced. */
-type Stage = 'serves' | 'fencing' | 'fenced' | 'swapped'
+type StandbyStage = 'serves' | 'fencing' | 'fenced' | 'swapped'
 
 /**
  * Checks the standby before anything changes, and registers the rollback of its fence. Call it before registering the restore's own
@@ -42,26 +42,26 @@ type Stage = 'serves' | 'fencing' | 'fenced' | 'swapped'
  *
  * @throws NOT_READY if the standby cannot be fenced, or may have data that exists nowhere else.
  */
-export async function lookAtOther({ group, host, view, saga }: Restoring): Promise<OtherSide> {
+export async function prepareStandbyForRestore({ group, host, view, saga }: StandbyRestoreContext): Promise<StandbyDuringRestore> {
   const { sites } = await describeGroup({ group })
-  const facts = await lookAtAll(group, sites)
+  const facts = await probeAllSites(group, sites)
   const [primary = '', site = ''] = Object.keys(sites).sort((one) => (sites[one] === host ? -1 : 1))
-  requireAble({ group, primary, site, host: sites[site] ?? '' }, facts)
-  const streamed = facts[primary]?.role === 'primary' && (await streams(group, sites))
+  requireSafeToFence({ group, primary, site, host: sites[site] ?? '' }, facts)
+  const streamed = facts[primary]?.role === 'primary' && (await isStandbyStreaming(group, sites))
   const epoch = 1 + Math.max(...Object.values(facts).map((side) => side.epoch))
-  const there = stepsOn(sites[site] ?? '', { close: '10m' })
-  let stage: Stage = 'serves'
+  const standbyActivities = activitiesOnHost(sites[site] ?? '', { close: '10m' })
+  let stage: StandbyStage = 'serves'
   saga.undoBy(`fence ${site}`, async () => {
     // A site that was down or fenced before is not started, because it may be a former primary.
     if (facts[site]?.role !== 'standby' || stage === 'serves' || stage === 'swapped') return
-    if (stage === 'fenced') await requireTogether(() => there.isApart({ group, site, primary }), { group, primary, site })
-    await there.unfence({ group, site, epoch: epoch + 1 })
+    if (stage === 'fenced') await requireNotDiverged(() => standbyActivities.isApart({ group, site, primary }), { group, primary, site })
+    await standbyActivities.unfence({ group, site, epoch: epoch + 1 })
   })
   return {
     async fence() {
       view.phase('fence')
       stage = 'fencing'
-      await there.retireStandby.executeWithOptions({ summary: `${site}, epoch ${epoch}` }, [{ group, site, epoch }])
+      await standbyActivities.retireStandby.executeWithOptions({ summary: `${site}, epoch ${epoch}` }, [{ group, site, epoch }])
       stage = 'fenced'
     },
     swapped() {
@@ -71,13 +71,13 @@ export async function lookAtOther({ group, host, view, saga }: Restoring): Promi
       view.phase('standby')
       try {
         const report = await runChild('rebuildStandby', 'standby', { group, requestedBy, streamed })
-        return { notes: [`${site} streams from ${primary} again, by ${report.method}`], warnings: ownOf(report) }
+        return { notes: [`${site} streams from ${primary} again, by ${report.method}`], warnings: describeLostWrites(report) }
       } catch (error) {
         if (isCancellation(error)) throw error
         return {
           notes: [],
           warnings: [
-            `${group} has no standby, because rebuilding ${site} failed: ${rootFailure(error).message}. To try again: ${again(group)}`,
+            `${group} has no standby, because rebuilding ${site} failed: ${rootFailure(error).message}. To try again: ${rebuildStandbyHint(group)}`,
           ],
         }
       }
@@ -85,15 +85,15 @@ export async function lookAtOther({ group, host, view, saga }: Restoring): Promi
   }
 }
 
-const again = (group: string): string => `holdfast rebuild-standby ${group}`
+const rebuildStandbyHint = (group: string): string => `holdfast rebuild-standby ${group}`
 
-async function streams(group: string, sites: Record<string, string>): Promise<boolean> {
-  const { findings } = await planFor(group, sites, 'rebuild')
+async function isStandbyStreaming(group: string, sites: Record<string, string>): Promise<boolean> {
+  const { findings } = await probeAndPlan(group, sites, 'rebuild')
   return findings.every(({ ok }) => ok)
 }
 
 /** Returns warnings about data that existed only on the standby, as on a former primary. */
-function ownOf({ standby, lost, kept }: StandbyReport): string[] {
+function describeLostWrites({ standby, lost, kept }: StandbyReport): string[] {
   return [
     ...(lost.transactions > 0 ? [`${lost.transactions} transactions existed only on ${standby}: ${lost.exported.join(', ')}`] : []),
     ...(lost.known ? [] : [`Holdfast cannot tell what existed only on ${standby}: ${lost.why}`]),
@@ -101,25 +101,28 @@ function ownOf({ standby, lost, kept }: StandbyReport): string[] {
   ]
 }
 
-type Sides = Record<'group' | 'primary' | 'site', string>
+type GroupSites = Record<'group' | 'primary' | 'site', string>
 
 /** Throws STANDBY_UNHEALTHY if the primary's data was replaced, or if that cannot be determined. */
-async function requireTogether(look: () => Promise<{ apart: boolean }>, { group, primary, site }: Sides): Promise<void> {
-  const { apart } = await look().catch((error: unknown) => {
-    throw failure(
+async function requireNotDiverged(checkDivergence: () => Promise<{ apart: boolean }>, { group, primary, site }: GroupSites): Promise<void> {
+  const { apart } = await checkDivergence().catch((error: unknown) => {
+    throw workflowFailure(
       'STANDBY_UNHEALTHY',
       `Cannot start ${site} again: Holdfast cannot tell whether the data of ${primary} was replaced: ${rootFailure(error).message}`,
       {
-        next: `when ${primary} accepts writes again: ${again(group)}; if it is gone for good, docs/pair.md shows how ${site} replaces it`,
+        next: `when ${primary} accepts writes again: ${rebuildStandbyHint(group)}; if it is gone for good, docs/pair.md shows how ${site} replaces it`,
       },
     )
   })
-  if (apart) throw failure('STANDBY_UNHEALTHY', `Cannot start ${site} again: the data of ${primary} was replaced`, { next: again(group) })
+  if (apart)
+    throw workflowFailure('STANDBY_UNHEALTHY', `Cannot start ${site} again: the data of ${primary} was replaced`, {
+      next: rebuildStandbyHint(group),
+    })
 }
 
-function requireAble({ group, primary, site, host }: Sides & { host: string }, facts: Record<string, SiteFacts>): void {
+function requireSafeToFence({ group, primary, site, host }: GroupSites & { host: string }, facts: Record<string, SiteFacts>): void {
   const other = facts[site]
-  const refuse = (why: string, next: string) => failure('NOT_READY', `${group}: ${why}`, { object: site, next })
+  const refuse = (why: string, next: string) => workflowFailure('NOT_READY', `${group}: ${why}`, { object: site, next })
   if (other?.role === 'primary')
     throw refuse(`both ${primary} and ${site} accept writes`, 'find out which one is the primary, and stop the other one now')
   if (!other?.reachable)

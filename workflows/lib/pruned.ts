@@ -1,8 +1,8 @@
 /** Summarizes retention reports for the result of the workflow that started the retention run. */
-import type { Pruned, RetentionReport } from '../../src/contract/results.ts'
+import type { PruneSummary, RetentionReport } from '../../src/contract/results.ts'
 
 /** Summarizes retention reports for a parent workflow. Excludes planned recovery points that turned out to be locked, held or needed. */
-export function listPruned(reports: readonly RetentionReport[]): Pruned[] {
+export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] {
   return reports.flatMap(({ repository, delete: planned, locked, held, needed = [], archive, logs = [] }) => {
     const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
     const recoveryPoints = planned.filter(({ id }) => !kept.has(id)).map(({ id, reason }) => ({ id, reason }))

@@ -1,37 +1,40 @@
 /**
  * Turns a fenced site into a streaming standby: by rejoining after a clean switchover, or by exporting its lost writes and rebuilding it.
  */
-import type { LostWrites, PairPlan, StandbyReport } from '../../src/contract/failover.ts'
-import { failure, rootFailure } from './failure.ts'
-import { stepsOn } from './hosts.ts'
+import type { LostWrites, FailoverPlan, StandbyReport } from '../../src/contract/failover.ts'
+import { workflowFailure, rootFailure } from './failure.ts'
+import { activitiesOnHost } from './hosts.ts'
 import type { StepRunner } from './steps.ts'
-import type { View } from './view.ts'
+import type { ProgressReporter } from './view.ts'
 
 /** Uses a 12-hour timeout, because these activities may copy a whole data directory. */
-const hours = (host: string) => stepsOn(host, { close: '12h' })
+const longActivitiesOnHost = (host: string) => activitiesOnHost(host, { close: '12h' })
 
 /** The report for a site without lost writes. */
-export const NOTHING: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
+export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
 
-interface How {
-  view: View
+interface RebuildSiteOptions {
+  view: ProgressReporter
   run: StepRunner
   /** True if all data of the site came from the primary. Nothing is exported, and the old data is not kept. */
   worthless?: boolean
 }
 
-type Export = Pick<StandbyReport, 'lost'> & { whole: boolean }
+type LostWritesExport = Pick<StandbyReport, 'lost'> & { whole: boolean }
 
 /** Exports the writes that exist only on this site. If the export is incomplete, an operator decides before the site changes. */
-async function exportLost({ group, epoch, from: primary, to: site, toHost }: PairPlan, run: StepRunner): Promise<Export> {
+async function runLostWritesExport(
+  { group, epoch, from: primary, to: site, toHost }: FailoverPlan,
+  run: StepRunner,
+): Promise<LostWritesExport> {
   let found: LostWrites | undefined
   const exported = await run<LostWrites>({
     name: 'exportLostWrites',
     lostWhenSkipped: 'some writes that only the old primary has were not exported; its old data is kept',
     act: async () => {
       found = undefined
-      found = await hours(toHost).exportLostWrites.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }])
-      requireWhole(site, found)
+      found = await longActivitiesOnHost(toHost).exportLostWrites.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }])
+      requireCompleteExport(site, found)
       return found
     },
     say: (r) => `${r.transactions} transactions`,
@@ -40,58 +43,59 @@ async function exportLost({ group, epoch, from: primary, to: site, toHost }: Pai
   return { lost: exported ?? found ?? skipped, whole: exported !== undefined }
 }
 
-function requireWhole(site: string, { known, why, transactions, warnings = [] }: LostWrites): void {
+function requireCompleteExport(site: string, { known, why, transactions, warnings = [] }: LostWrites): void {
   const next =
     'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or continue without it, and keep the old data: holdfast skip-step <run> <step> --reason <text>'
-  if (!known) throw failure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${why}`, { object: site, next })
+  if (!known)
+    throw workflowFailure('SOURCE_UNFIT', `Holdfast cannot tell which writes exist only on ${site}: ${why}`, { object: site, next })
   if (warnings.length === 0) return
   const what = `Cannot export all of the ${transactions} transactions that exist only on ${site}`
-  throw failure('SOURCE_UNFIT', `${what}: ${warnings.join('; ')}`, { object: site, next, details: { warnings } })
+  throw workflowFailure('SOURCE_UNFIT', `${what}: ${warnings.join('; ')}`, { object: site, next, details: { warnings } })
 }
 
 /** Rebuilds the plan's `to` site as a standby of its `from` site. Uses a rewind, and falls back to a new clone if the rewind fails. */
-export async function rebuildSide(
-  survey: PairPlan,
-  { view, run, worthless }: How,
+export async function rebuildSite(
+  plan: FailoverPlan,
+  { view, run, worthless }: RebuildSiteOptions,
 ): Promise<Pick<StandbyReport, 'methodReason' | 'lost' | 'kept'> & { method: 'rewind' | 'reclone' }> {
-  const { group, epoch, from: primary, fromHost, to: site, toHost } = survey
+  const { group, epoch, from: primary, fromHost, to: site, toHost } = plan
   const input = { group, site, primary, epoch, ...(worthless && { worthless }) }
   view.phase('export')
-  const { lost, whole } = worthless ? { lost: NOTHING, whole: true } : await exportLost(survey, run)
+  const { lost, whole } = worthless ? { lost: NO_LOST_WRITES, whole: true } : await runLostWritesExport(plan, run)
   view.phase('rebuild')
   let method: 'rewind' | 'reclone' = 'rewind'
   let methodReason: string | undefined
-  let made: { kept?: string } | undefined
+  let rebuilt: { kept?: string } | undefined
   await run({
     name: 'rebuildStandby',
     act: async () => {
       try {
-        made = await hours(toHost).rewindOldPrimary.executeWithOptions({ summary: site }, [input])
+        rebuilt = await longActivitiesOnHost(toHost).rewindOldPrimary.executeWithOptions({ summary: site }, [input])
       } catch (error) {
         const { code, message } = rootFailure(error)
         if (code !== 'REWIND_FAILED') throw error
         method = 'reclone'
         methodReason = message
-        made = await hours(toHost).recloneOldPrimary.executeWithOptions({ summary: site }, [input])
+        rebuilt = await longActivitiesOnHost(toHost).recloneOldPrimary.executeWithOptions({ summary: site }, [input])
       }
     },
     say: () => method,
   })
   await run({
     name: `awaitStreaming ${site}`,
-    act: () => hours(fromHost).awaitStreaming.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }]),
+    act: () => longActivitiesOnHost(fromHost).awaitStreaming.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }]),
   })
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the next rebuild.
-  const kept = whole ? await removeKept(survey, run) : made?.kept
+  const kept = whole ? await removeOldData(plan, run) : rebuilt?.kept
   return { method, ...(methodReason !== undefined && { methodReason }), lost, ...(kept !== undefined && { kept }) }
 }
 
 /** Deletes the old data of a rebuilt site. Returns its directory if it is kept because the export was incomplete. */
-export async function removeKept({ group, to: site, toHost }: PairPlan, run: StepRunner): Promise<string | undefined> {
+export async function removeOldData({ group, to: site, toHost }: FailoverPlan, run: StepRunner): Promise<string | undefined> {
   const left = await run<{ kept?: string }>({
     name: 'removeKept',
     lostWhenSkipped: 'the copy of the old data was not deleted: it takes space, and the next failback needs it to be gone',
-    act: () => hours(toHost).removeKept.executeWithOptions({ summary: site }, [{ group, site }]),
+    act: () => longActivitiesOnHost(toHost).removeKept.executeWithOptions({ summary: site }, [{ group, site }]),
     say: (r) => (r?.kept === undefined ? 'removed' : `${r.kept} is kept, because not all of it was exported`),
   })
   return left?.kept

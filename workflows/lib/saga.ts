@@ -2,7 +2,7 @@
 import { ApplicationFailure } from '@temporalio/common'
 import { CancellationScope, log } from '@temporalio/workflow'
 import { asFailure, ERRORS, type ErrorCode } from '../../src/core/errors.ts'
-import { partsOf, rootFailure } from './failure.ts'
+import { unwrapFailure, rootFailure } from './failure.ts'
 
 /** A stack of rollback actions. */
 export interface Saga {
@@ -51,19 +51,19 @@ export function createSaga(onUndo?: (name: string) => void): Saga {
  *
  * @param rollbackFailureCode - Replaces the error code if the rollback fails.
  */
-export async function undoing<T>(saga: Saga, body: () => Promise<T>, stuck?: ErrorCode): Promise<T> {
+export async function withRollback<T>(saga: Saga, body: () => Promise<T>, rollbackFailureCode?: ErrorCode): Promise<T> {
   try {
     return await body()
   } catch (error) {
-    const left = await saga.compensate()
-    if (left.length === 0) throw error
-    const { code, message, about, ...told } = partsOf(error)
-    const next = stuck ? ERRORS[stuck].next : told.next
-    const said = `${message}. Some steps could not be undone: ${left.map((u) => `${u.name}: ${u.error}`).join('; ')}`
+    const failedRollbacks = await saga.compensate()
+    if (failedRollbacks.length === 0) throw error
+    const { code, message, about, ...rest } = unwrapFailure(error)
+    const next = rollbackFailureCode ? ERRORS[rollbackFailureCode].next : rest.next
+    const fullMessage = `${message}. Some steps could not be undone: ${failedRollbacks.map((u) => `${u.name}: ${u.error}`).join('; ')}`
     throw ApplicationFailure.create({
-      type: stuck ?? code,
+      type: rollbackFailureCode ?? code,
       nonRetryable: true,
-      ...asFailure(said, { ...about, next }),
+      ...asFailure(fullMessage, { ...about, next }),
       ...(error instanceof Error && { cause: error }),
     })
   }

@@ -1,10 +1,10 @@
 /** Runs the steps of a failover, and lets an operator retry or skip a step that has exhausted its retries. */
 import { isCancellation } from '@temporalio/workflow'
 import { rootFailure } from './failure.ts'
-import type { Steering } from './steering.ts'
-import type { View } from './view.ts'
+import type { OperatorControl } from './steering.ts'
+import type { ProgressReporter } from './view.ts'
 
-export interface Step<T> {
+export interface FailoverStep<T> {
   name: string
   act: () => Promise<T>
   /** The guarantee that is lost if an operator skips the step. Without it, the step cannot be skipped. */
@@ -14,10 +14,10 @@ export interface Step<T> {
 }
 
 /** Runs one step. Returns undefined if an operator skipped it. */
-export type StepRunner = <T>(step: Step<T>) => Promise<T | undefined>
+export type StepRunner = <T>(step: FailoverStep<T>) => Promise<T | undefined>
 
 /** Creates a runner that never waits for an operator: a failed step fails the run. */
-export function plainSteps(view: View): StepRunner {
+export function createUnattendedStepRunner(view: ProgressReporter): StepRunner {
   return async ({ name, act, say }) => {
     view.step(name, 'running')
     try {
@@ -32,7 +32,7 @@ export function plainSteps(view: View): StepRunner {
 }
 
 /** Creates a runner that waits for an operator when a step fails. Appends the guarantee of each skipped step to `lostGuarantees`. */
-export function createStepRunner(view: View, steering: Steering, lost: string[]): StepRunner {
+export function createStepRunner(view: ProgressReporter, steering: OperatorControl, lostGuarantees: string[]): StepRunner {
   return async (step) => {
     while (true) {
       await steering.gate()
@@ -48,7 +48,7 @@ export function createStepRunner(view: View, steering: Steering, lost: string[])
         const decision = await steering.decide(step.name, `${code}: ${message}`, step.lostWhenSkipped !== undefined)
         if (decision === 'retry') continue
         view.step(step.name, 'skipped', step.lostWhenSkipped)
-        lost.push(`${step.name}: ${step.lostWhenSkipped}`)
+        lostGuarantees.push(`${step.name}: ${step.lostWhenSkipped}`)
         return undefined
       }
     }

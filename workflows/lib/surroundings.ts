@@ -1,23 +1,27 @@
 /** Stops dependent applications during a restore in place, and restarts them whether it succeeds or fails. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { ApplicationActivities, Around, Surroundings } from '../../activities/applications.ts'
+import type { ApplicationActivities, DependentLocation, SourceDependents } from '../../activities/applications.ts'
 import { rootFailure } from './failure.ts'
-import { dataOn, undoOn } from './options.ts'
+import { dataOptions, rollbackOptions } from './options.ts'
 import type { Saga } from './saga.ts'
-import type { View } from './view.ts'
+import type { ProgressReporter } from './view.ts'
 
 /** Stops the applications in order, and registers their restart with the saga. Call the returned `start` after a successful restore. */
-export async function stopApplications({ applications }: Surroundings, saga: Saga, view: View): Promise<{ start(): Promise<string[]> }> {
-  const stopped: (Around & { again(on: ApplicationActivities): Promise<void> })[] = []
-  for (const one of applications) {
-    const { name: application, host } = one
-    const on = proxyActivities<ApplicationActivities>(dataOn(host, 'restore'))
+export async function stopApplications(
+  { applications }: SourceDependents,
+  saga: Saga,
+  view: ProgressReporter,
+): Promise<{ start(): Promise<string[]> }> {
+  const stopped: (DependentLocation & { again(on: ApplicationActivities): Promise<void> })[] = []
+  for (const dependent of applications) {
+    const { name: application, host } = dependent
+    const activities = proxyActivities<ApplicationActivities>(dataOptions(host, 'restore'))
     view.step(`stop ${application}`, 'running')
-    const state = await on.inspectApplication.executeWithOptions({ summary: application }, [{ application }])
+    const state = await activities.inspectApplication.executeWithOptions({ summary: application }, [{ application }])
     const again = (by: ApplicationActivities) => by.startApplication({ application, state })
-    saga.undoBy(`start ${application}`, () => again(proxyActivities<ApplicationActivities>(undoOn(host))))
-    stopped.unshift({ ...one, again })
-    await on.stopApplication.executeWithOptions({ summary: application }, [{ application }])
+    saga.undoBy(`start ${application}`, () => again(proxyActivities<ApplicationActivities>(rollbackOptions(host))))
+    stopped.unshift({ ...dependent, again })
+    await activities.stopApplication.executeWithOptions({ summary: application }, [{ application }])
     view.step(`stop ${application}`, 'done', state.replicas === undefined ? undefined : `${state.replicas} replicas before`)
   }
   return {
@@ -25,31 +29,39 @@ export async function stopApplications({ applications }: Surroundings, saga: Sag
     async start() {
       const problems: string[] = []
       for (const { name, host, again } of stopped)
-        problems.push(...(await told(view, `start ${name}`, () => again(proxyActivities<ApplicationActivities>(dataOn(host, 'restore'))))))
+        problems.push(
+          ...(await runStepOrWarn(view, `start ${name}`, () =>
+            again(proxyActivities<ApplicationActivities>(dataOptions(host, 'restore'))),
+          )),
+        )
       return problems
     },
   }
 }
 
 /** Rebuilds the projections in order. Returns one warning per failure. */
-export async function rebuildProjections({ projections }: Surroundings, view: View): Promise<string[]> {
+export async function rebuildProjections({ projections }: SourceDependents, view: ProgressReporter): Promise<string[]> {
   const problems: string[] = []
   for (const { name: projection, host } of projections) {
-    const { rebuildProjection } = proxyActivities<ApplicationActivities>(dataOn(host, 'restore'))
+    const { rebuildProjection } = proxyActivities<ApplicationActivities>(dataOptions(host, 'restore'))
     const rebuild = () => rebuildProjection.executeWithOptions({ summary: projection }, [{ projection }])
-    problems.push(...(await told(view, `rebuild ${projection}`, rebuild)))
+    problems.push(...(await runStepOrWarn(view, `rebuild ${projection}`, rebuild)))
   }
   return problems
 }
 
 /** Runs the named checks in order after a restore in place. Returns one warning per failure. */
-export async function askAfterwards(names: readonly string[], view: View, ask: (name: string) => Promise<unknown>): Promise<string[]> {
+export async function runPostRestoreChecks(
+  names: readonly string[],
+  view: ProgressReporter,
+  runCheck: (name: string) => Promise<unknown>,
+): Promise<string[]> {
   const problems: string[] = []
-  for (const name of names) problems.push(...(await told(view, name, () => ask(name))))
+  for (const name of names) problems.push(...(await runStepOrWarn(view, name, () => runCheck(name))))
   return problems
 }
 
-async function told(view: View, step: string, act: () => Promise<unknown>): Promise<string[]> {
+async function runStepOrWarn(view: ProgressReporter, step: string, act: () => Promise<unknown>): Promise<string[]> {
   view.step(step, 'running')
   try {
     await act()

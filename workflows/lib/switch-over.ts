@@ -1,29 +1,29 @@
 /** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
 import { CancellationScope, isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { PairActivities } from '../../activities/pair.ts'
+import type { FailoverActivities } from '../../activities/pair.ts'
 import {
   type DrainSummary,
   type FailoverReport,
   type FenceSummary,
-  type GoodWrite,
-  PHASES,
-  type PairPlan,
-  type Phases,
+  type FirstWriteSummary,
+  FAILOVER_PHASES,
+  type FailoverPlan,
+  type PhaseDurations,
   type PromoteSummary,
   type TrafficSummary,
 } from '../../src/contract/failover.ts'
-import { archiveInherited, archiveRest, awaitStreamed, type DrainContext, drainWal, lossBound } from './draining.ts'
-import { type FenceContext, fenceOld, unfence } from './fencing.ts'
+import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, type DrainContext, drainWal, describeDataLoss } from './draining.ts'
+import { type FenceContext, fenceOldPrimarySite, rollBackFence } from './fencing.ts'
 import { rootFailure } from './failure.ts'
-import { stepsOn } from './hosts.ts'
-import { control } from './options.ts'
+import { activitiesOnHost } from './hosts.ts'
+import { CONTROL_OPTIONS } from './options.ts'
 import type { Saga } from './saga.ts'
 
-const pair = proxyActivities<PairActivities>(control)
+const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)
 
 export interface SwitchContext extends FenceContext, DrainContext {
   saga: Saga
-  clock: Clock
+  clock: PhaseTimer
 }
 export type SwitchResult = Pick<
   FailoverReport,
@@ -44,9 +44,9 @@ export type SwitchResult = Pick<
   | 'notes'
 >
 
-export interface Clock {
-  mark(phase: keyof Phases): void
-  phases(): Phases
+export interface PhaseTimer {
+  mark(phase: keyof PhaseDurations): void
+  phases(): PhaseDurations
   total(): number
 }
 /**
@@ -55,8 +55,8 @@ export interface Clock {
  *
  * @param from - The start time in epoch milliseconds.
  */
-export function createClock(from: number): Clock {
-  const phases = Object.fromEntries(PHASES.map((name) => [name, 0])) as Phases
+export function createPhaseTimer(from: number): PhaseTimer {
+  const phases = Object.fromEntries(FAILOVER_PHASES.map((name) => [name, 0])) as PhaseDurations
   let last = from
   return {
     mark(phase) {
@@ -77,14 +77,14 @@ export async function switchOver(context: SwitchContext): Promise<SwitchResult> 
     clock.mark('approval')
   }
   view.phase('fence')
-  saga.undoBy('unfence', () => unfence(plan))
-  const fence = await fenceOld(context)
+  saga.undoBy('unfence', () => rollBackFence(plan))
+  const fence = await fenceOldPrimarySite(context)
   clock.mark('fence')
   view.phase('drain')
-  const streamed = await awaitStreamed(context, fence)
-  await pastNoReturn(context)
+  const streamed = await awaitStreamedWal(context, fence)
+  await passPointOfNoReturn(context)
   // A cancellation from here on would leave the old primary fenced and no site promoted.
-  return CancellationScope.nonCancellable(() => goOver(context, fence, streamed))
+  return CancellationScope.nonCancellable(() => completeSwitchOver(context, fence, streamed))
 }
 
 /** Shortens the downtime of a planned switchover. A failure is ignored, because it only makes the switchover slower. */
@@ -92,7 +92,7 @@ async function prepareStop({ plan: { group, from: site, fromHost }, view }: Swit
   const step = 'prepareStop'
   view.step(step, 'running', site)
   try {
-    const { waiting } = await stepsOn(fromHost).prepareStop.executeWithOptions({ summary: site }, [{ group, site }])
+    const { waiting } = await activitiesOnHost(fromHost).prepareStop.executeWithOptions({ summary: site }, [{ group, site }])
     view.step(step, 'done', waiting > 1 ? `${waiting} WAL segments are not archived yet: they follow after the switch` : undefined)
   } catch (error) {
     if (isCancellation(error)) throw error
@@ -100,21 +100,21 @@ async function prepareStop({ plan: { group, from: site, fromHost }, view }: Swit
   }
 }
 
-async function goOver(context: SwitchContext, fence: FenceSummary, streamed: DrainSummary | undefined): Promise<SwitchResult> {
+async function completeSwitchOver(context: SwitchContext, fence: FenceSummary, streamed: DrainSummary | undefined): Promise<SwitchResult> {
   const { plan, mode, view, clock } = context
   const drained = streamed ?? (await drainWal(context, fence))
   clock.mark('drain')
   view.phase('promote')
-  const promote = await promoteNew(context, fence, streamed !== undefined)
+  const promote = await promoteStandby(context, fence, streamed !== undefined)
   clock.mark('promote')
   view.phase('traffic')
   await moveTraffic(context)
   clock.mark('traffic')
   view.phase('first successful write')
-  const firstGoodWrite = await awaitGoodWrite(context)
+  const firstGoodWrite = await awaitTestWrite(context)
   clock.mark('firstGoodWrite')
-  const rto = rtoOf(clock, plan)
-  const drain = streamed ? await archiveRest(context, streamed) : await archiveInherited(context, drained)
+  const rto = measureRto(clock, plan)
+  const drain = streamed ? await archiveRemainingWal(context, streamed) : await archiveInheritedWal(context, drained)
   const notes = plan.findings.filter(({ ok }) => !ok).map(({ name, detail }) => `${name}: ${detail}`)
   return {
     group: plan.group,
@@ -128,19 +128,19 @@ async function goOver(context: SwitchContext, fence: FenceSummary, streamed: Dra
     fenceProven: fence.proved,
     drain,
     promote,
-    loss: lossBound(plan, fence, drain, promote),
+    loss: describeDataLoss(plan, fence, drain, promote),
     firstGoodWrite,
     ...(notes.length > 0 && { notes }),
   }
 }
 
-async function promoteNew({ plan, run }: SwitchContext, fence: FenceSummary, streamed: boolean): Promise<PromoteSummary> {
+async function promoteStandby({ plan, run }: SwitchContext, fence: FenceSummary, streamed: boolean): Promise<PromoteSummary> {
   const { group, to, toHost, epoch } = plan
   const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
   const promoted = await run<PromoteSummary>({
     name: 'promoteReplica',
     act: () =>
-      stepsOn(toHost).promoteReplica.executeWithOptions({ summary: `${to}, epoch ${epoch}` }, [
+      activitiesOnHost(toHost).promoteReplica.executeWithOptions({ summary: `${to}, epoch ${epoch}` }, [
         { group, site: to, epoch, ...(mustReach && { mustReach }), ...(!fence.proved && { attested: true }) },
       ]),
     say: (r) => `timeline ${r.timeline}`,
@@ -154,33 +154,38 @@ async function moveTraffic({ plan, run }: SwitchContext): Promise<void> {
     name: 'updateDns',
     lostWhenSkipped: 'clients are not sent to the new primary',
     act: () =>
-      pair.updateDns.executeWithOptions({ summary: `to ${plan.to}` }, [{ group: plan.group, to: plan.to, previous: plan.traffic }]),
+      failoverActivities.updateDns.executeWithOptions({ summary: `to ${plan.to}` }, [
+        { group: plan.group, to: plan.to, previous: plan.traffic },
+      ]),
     say: (r) => (r.changed ? `confirmed by ${r.confirmedBy.join(', ')}` : 'already there'),
   })
 }
 
-async function awaitGoodWrite({ plan, run }: SwitchContext): Promise<GoodWrite> {
+async function awaitTestWrite({ plan, run }: SwitchContext): Promise<FirstWriteSummary> {
   const { group, to, epoch } = plan
-  const good = await run<GoodWrite>({
+  const testWrite = await run<FirstWriteSummary>({
     name: 'checks',
     lostWhenSkipped: 'no write on the new primary was tested',
-    act: () => pair.firstGoodWrite.executeWithOptions({ summary: to }, [{ group, site: to, epoch }]),
+    act: () => failoverActivities.firstGoodWrite.executeWithOptions({ summary: to }, [{ group, site: to, epoch }]),
     say: (r) => `${r.checks.length} checks`,
   })
-  return good ?? { at: '', site: to, checks: [] }
+  return testWrite ?? { at: '', site: to, checks: [] }
 }
 
 /**
  * Passes the point of no return before any irreversible activity is scheduled. Otherwise a lost reply could lead to unfencing the old
  * primary after a promotion.
  */
-async function pastNoReturn({ steering, saga }: SwitchContext): Promise<void> {
+async function passPointOfNoReturn({ steering, saga }: SwitchContext): Promise<void> {
   await steering.gate()
   steering.passNoReturn()
   saga.forget()
 }
 
-function rtoOf(clock: Clock, { rtoObjectiveSeconds: seconds }: PairPlan): Pick<FailoverReport, 'rtoSeconds' | 'rtoObjective'> {
+function measureRto(
+  clock: PhaseTimer,
+  { rtoObjectiveSeconds: seconds }: FailoverPlan,
+): Pick<FailoverReport, 'rtoSeconds' | 'rtoObjective'> {
   const rtoSeconds = clock.total()
   return { rtoSeconds, ...(seconds !== undefined && { rtoObjective: { seconds, met: rtoSeconds <= seconds } }) }
 }

@@ -1,12 +1,12 @@
 /** Waits for recovery points to be retrieved from an archive storage class. This takes hours, so no lock is held during the wait. */
 import { isCancellation, proxyActivities, sleep } from '@temporalio/workflow'
-import type { ProofActivities } from '../../activities/proof.ts'
-import type { Thaw } from '../../activities/thaw.ts'
-import { failure, rootFailure } from './failure.ts'
-import { data } from './options.ts'
-import type { View } from './view.ts'
+import type { VerifyActivities } from '../../activities/proof.ts'
+import type { RetrievalStatus } from '../../activities/thaw.ts'
+import { workflowFailure, rootFailure } from './failure.ts'
+import { DATA_OPTIONS } from './options.ts'
+import type { ProgressReporter } from './view.ts'
 
-const { thawPoint } = proxyActivities<ProofActivities>(data)
+const { thawPoint } = proxyActivities<VerifyActivities>(DATA_OPTIONS)
 
 /** A recovery point in an archive storage class. */
 export interface ArchivedPoint {
@@ -18,7 +18,7 @@ export interface ArchivedPoint {
 }
 
 /** Unwinds the code that holds the locks, so that `withRetrieval` can wait and then run it again. */
-class NotReadable extends Error {
+class RetrievalNeededError extends Error {
   readonly point: ArchivedPoint
   constructor(point: ArchivedPoint) {
     super(`${point.id} is in ${point.archived}`)
@@ -27,21 +27,21 @@ class NotReadable extends Error {
 }
 
 /** Twice the 48 hours that the slowest retrieval tier of the coldest storage class may take. */
-const LONGEST_MS = 96 * 3600 * 1000
+const RETRIEVAL_TIMEOUT_MS = 96 * 3600 * 1000
 
 /**
  * Checks that a recovery point is readable. If it is not and `canRetrieve` is true, throws an internal error that `withRetrieval` handles.
  *
  * @throws POINT_ARCHIVED if it is not readable and `canRetrieve` is false.
  */
-export async function requireReadable(point: ArchivedPoint, asked: boolean): Promise<void> {
+export async function requireReadable(point: ArchivedPoint, canRetrieve: boolean): Promise<void> {
   const { source, id, repository, archived } = point
   const place = { source, id, ...(repository !== undefined && { repository }) }
   const { left, tier } = await thawPoint.executeWithOptions({ summary: `${id} in ${archived}` }, [{ ...place, ask: false }])
   if (left === 0) return
-  if (asked) throw new NotReadable(point)
+  if (canRetrieve) throw new RetrievalNeededError(point)
   const where = repository === undefined ? '' : ` --repository ${repository}`
-  throw failure('POINT_ARCHIVED', `Cannot read ${id}: ${left} of its objects are in ${archived}, an archive storage class`, {
+  throw workflowFailure('POINT_ARCHIVED', `Cannot read ${id}: ${left} of its objects are in ${archived}, an archive storage class`, {
     object: id,
     next: `retrieve it, which takes hours and costs money (tier ${tier}): holdfast verify ${source} ${id}${where} --retrieve; or choose a recovery point that is not archived`,
   })
@@ -51,15 +51,15 @@ export async function requireReadable(point: ArchivedPoint, asked: boolean): Pro
  * Runs `body`. If `requireReadable` finds an archived recovery point, retrieves it and runs `body` again with that recovery point as
  * `pinned`.
  */
-export async function whenReadable<T>(view: View, body: (pinned?: ArchivedPoint) => Promise<T>): Promise<T> {
+export async function withRetrieval<T>(view: ProgressReporter, body: (pinned?: ArchivedPoint) => Promise<T>): Promise<T> {
   for (let pinned: ArchivedPoint | undefined; ; ) {
     try {
       return await body(pinned)
     } catch (error) {
-      if (!(error instanceof NotReadable)) throw error
+      if (!(error instanceof RetrievalNeededError)) throw error
       pinned = error.point
     }
-    await awaitReadable(view, [pinned])
+    await retrievePoints(view, [pinned])
   }
 }
 
@@ -68,31 +68,38 @@ export async function whenReadable<T>(view: View, body: (pinned?: ArchivedPoint)
  *
  * @throws STORE_UNREACHABLE after 96 hours.
  */
-export async function awaitReadable(view: View, points: readonly ArchivedPoint[]): Promise<void> {
+export async function retrievePoints(view: ProgressReporter, points: readonly ArchivedPoint[]): Promise<void> {
   const { phase } = view.state
-  const until = Date.now() + LONGEST_MS
+  const until = Date.now() + RETRIEVAL_TIMEOUT_MS
   view.phase('waiting for the archive')
-  const waiting: { point: ArchivedPoint; last: Thaw | undefined }[] = []
+  const waiting: { point: ArchivedPoint; last: RetrievalStatus | undefined }[] = []
   for (const point of points) {
-    const last = await look(point)
+    const last = await pollRetrieval(point)
     if (last?.left !== 0) waiting.push({ point, last })
   }
   for (let [first] = waiting; first; [first] = waiting) {
-    const { every, state } = told(first)
+    const { every, state } = describeRetrieval(first)
     const more = waiting.length > 1 ? `, and ${waiting.length - 1} more recovery points` : ''
     view.step('thaw', 'running', `${first.point.id}: ${state}${more}; next check in ${every} s`)
     if (Date.now() > until)
-      throw failure('STORE_UNREACHABLE', `Cannot read ${first.point.id}: it was not retrieved from the archive within 96 hours: ${state}`, {
-        object: first.point.id,
-      })
+      throw workflowFailure(
+        'STORE_UNREACHABLE',
+        `Cannot read ${first.point.id}: it was not retrieved from the archive within 96 hours: ${state}`,
+        {
+          object: first.point.id,
+        },
+      )
     await sleep(every * 1000)
-    await passReadable(waiting)
+    await dequeueReadable(waiting)
   }
   view.step('thaw', 'done', points.length === 1 ? `${points[0]?.id} can be read` : `${points.length} recovery points can be read`)
   view.phase(phase)
 }
 
-function told({ point: { archived }, last }: { point: ArchivedPoint; last: Thaw | undefined }): { every: number; state: string } {
+function describeRetrieval({ point: { archived }, last }: { point: ArchivedPoint; last: RetrievalStatus | undefined }): {
+  every: number
+  state: string
+} {
   if (!last) return { every: 60, state: 'no answer yet' }
   const { archived: objects, left, tier, lookSeconds } = last
   return { every: lookSeconds, state: `${objects - left} of ${objects} objects are retrieved from ${archived} (${tier})` }
@@ -102,9 +109,9 @@ function told({ point: { archived }, last }: { point: ArchivedPoint; last: Thaw 
  * Removes readable recovery points from the front of the queue. Stops at the first unreadable one, because all were requested together and
  * each poll adds history events.
  */
-async function passReadable(waiting: { point: ArchivedPoint; last: Thaw | undefined }[]): Promise<void> {
+async function dequeueReadable(waiting: { point: ArchivedPoint; last: RetrievalStatus | undefined }[]): Promise<void> {
   for (let [first] = waiting; first; [first] = waiting) {
-    const now = await look(first.point)
+    const now = await pollRetrieval(first.point)
     first.last = now ?? first.last
     if (now?.left !== 0) return
     waiting.shift()
@@ -115,7 +122,7 @@ async function passReadable(waiting: { point: ArchivedPoint; last: Thaw | undefi
  * Requests and polls one retrieval. Returns undefined if the store is unreachable, so that an outage does not end a long wait. A deleted
  * recovery point counts as done; the next step reports it.
  */
-async function look({ archived: _, ...place }: ArchivedPoint): Promise<Thaw | undefined> {
+async function pollRetrieval({ archived: _, ...place }: ArchivedPoint): Promise<RetrievalStatus | undefined> {
   try {
     return await thawPoint.executeWithOptions({ summary: `thaw ${place.id}` }, [{ ...place, ask: true }])
   } catch (error) {

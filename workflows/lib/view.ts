@@ -1,15 +1,15 @@
 /** Publishes the progress of a run through its query, the details pane of the Temporal UI, and search attributes. */
 import { setCurrentDetails, setHandler, upsertSearchAttributes } from '@temporalio/workflow'
 import { type RunView, type StepStatus, type StepView, viewQuery } from '../../src/contract/messages.ts'
-import { type Outcome, SEARCH_ATTRIBUTES as S } from '../../src/contract/search-attributes.ts'
-import { outcomeOfFailure } from './failure.ts'
+import { type RunOutcome, SEARCH_ATTRIBUTES as S } from '../../src/contract/search-attributes.ts'
+import { getFailureOutcome } from './failure.ts'
 
-const MARK: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
+const STATUS_SYMBOLS: Record<StepStatus, string> = { waiting: '·', running: '▶', done: '✔', failed: '✘', skipped: '↷', undone: '↶' }
 /** The details pane is about six lines high. */
 const PANE_LINES = 6
 
 /** Reports the phase, steps and outcome of a run. */
-export interface View {
+export interface ProgressReporter {
   readonly state: RunView
   phase(name: string): void
   step(name: string, status: StepStatus, detail?: string): void
@@ -17,11 +17,11 @@ export interface View {
   waitFor(holder: string | undefined): void
   /** Publishes a direct change to `state`. */
   refresh(): void
-  outcome(outcome: Outcome): void
+  outcome(outcome: RunOutcome): void
 }
 
 /** Creates the progress reporter of a run, registers its query handler, and sets `labels` as search attributes. */
-export function createView(labels: { source?: string; group?: string; kind?: string }): View {
+export function createProgressReporter(labels: { source?: string; group?: string; kind?: string }): ProgressReporter {
   const state: RunView = { phase: 'starting', steps: [], paused: false, log: [], noReturn: false }
   const started = new Map<string, number>()
   setHandler(viewQuery, () => state, { description: 'the phase, the steps, and what waits for an operator' })
@@ -32,7 +32,7 @@ export function createView(labels: { source?: string; group?: string; kind?: str
     { key: S.outcome, value: 'running' },
   ])
 
-  const refresh = () => setCurrentDetails(render(state))
+  const refresh = () => setCurrentDetails(renderDetails(state))
   return {
     state,
     phase(name) {
@@ -65,16 +65,16 @@ export function createView(labels: { source?: string; group?: string; kind?: str
 }
 
 /** Runs `body`, and sets the outcome search attribute if it fails or is cancelled. For runs that do not use `withAuditRecord`. */
-export async function reporting<T>(view: View, body: () => Promise<T>): Promise<T> {
+export async function withFailureOutcome<T>(view: ProgressReporter, body: () => Promise<T>): Promise<T> {
   try {
     return await body()
   } catch (error) {
-    view.outcome(outcomeOfFailure(error))
+    view.outcome(getFailureOutcome(error))
     throw error
   }
 }
 
-function render(state: RunView): string {
+function renderDetails(state: RunView): string {
   const head = state.awaiting
     ? `**waiting for an operator** ${state.awaiting.what}: ${state.awaiting.why} (${state.awaiting.can.join(', ')})`
     : `**${state.phase}**${state.paused ? ' — paused' : ''}${state.waitsFor ? ` — waiting for ${state.waitsFor}` : ''}`
@@ -84,7 +84,7 @@ function render(state: RunView): string {
     .slice(-room)
     .map(
       (s) =>
-        `- ${MARK[s.status]} ${s.name}${s.seconds === undefined ? '' : ` ${s.seconds.toFixed(1)} s`}${s.detail ? ` — ${s.detail}` : ''}`,
+        `- ${STATUS_SYMBOLS[s.status]} ${s.name}${s.seconds === undefined ? '' : ` ${s.seconds.toFixed(1)} s`}${s.detail ? ` — ${s.detail}` : ''}`,
     )
   return [head, ...plan, '', ...rows].join('\n')
 }

@@ -1,38 +1,43 @@
 /** import: backups from before Holdfast become recovery points. */
 import type { Command } from 'commander'
-import type { AdoptResult } from '../../contract/results.ts'
-import { byOption, type CommandContext, DETACH } from '../context.ts'
-import { bytes } from '../../core/readable.ts'
-import type { Action } from '../program.ts'
+import type { ImportResult } from '../../contract/results.ts'
+import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
+import { formatBytes } from '../../core/readable.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
-interface AdoptOptions {
+interface ImportCommandOptions {
   dryRun: boolean
   by: string
   detach: boolean
 }
 
 /** Registers `import`, which turns backups taken before Holdfast into recovery points. */
-export function addAdoptCommand(program: Command, action: Action): void {
+export function addImportCommand(program: Command, action: ActionWrapper): void {
   program
     .command('import <source> [from...]')
     .description('import backups that were taken before Holdfast; the originals stay')
     .option('--dry-run', 'show what would be imported, and change nothing', false)
     .addOption(byOption())
-    .option(...DETACH)
-    .action(action(adopt))
+    .option(...DETACH_OPTION)
+    .action(action(runImport))
 }
 
-async function adopt(context: CommandContext, source: string, from: string[], { dryRun, by, detach }: AdoptOptions): Promise<void> {
+async function runImport(
+  context: CommandContext,
+  source: string,
+  from: string[],
+  { dryRun, by, detach }: ImportCommandOptions,
+): Promise<void> {
   const { workflowId, result } = await runWorkflow(context, 'adopt', { source, from, dryRun, requestedBy: by }, { detach })
-  context.output.result(result ?? { workflowId }, result ? doneLines(result) : [workflowId])
+  context.output.result(result ?? { workflowId }, result ? formatImportResult(result) : [workflowId])
 }
 
-function doneLines({ source, dryRun, adopted, already, more, left, leftCount }: AdoptResult): string[] {
+function formatImportResult({ source, dryRun, adopted, already, more, left, leftCount }: ImportResult): string[] {
   return [
     `${source}: ${adopted.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${leftCount} skipped`,
     ...adopted.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
-      `  ${id ?? `${kind} of ${createdAt}`}  ${bytes(sizeBytes)}  ${from}`,
+      `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
       ...warnings.map((warning) => `    ${warning}`),
     ]),
     ...left.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),

@@ -2,29 +2,29 @@
 import { hostname } from 'node:os'
 import { type Command, Option } from 'commander'
 import type { Catalog } from '../../catalog/catalog.ts'
-import { sourceOf } from '../../config/named.ts'
-import { type Choice, soundestOf } from '../../core/points.ts'
+import { getSourceConfig } from '../../config/named.ts'
+import { type PointSelection, selectDefaultPoint } from '../../core/points.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { changeLines } from '../../drivers/difference.ts'
-import type { Difference, RestoreChoice } from '../../drivers/driver.ts'
-import { createSource } from '../../pipeline/read.ts'
-import { again, type CommandContext, withServices } from '../context.ts'
-import { fromPlaces } from '../../state/from-places.ts'
+import { formatChangeLines } from '../../drivers/difference.ts'
+import type { RestoreDiff, DriverRestoreOptions } from '../../drivers/driver.ts'
+import { createArtifactSource } from '../../pipeline/read.ts'
+import { collectRepeated, type CommandContext, withServices } from '../context.ts'
+import { readWithReplicaFallback } from '../../state/from-places.ts'
 import { comparePoints } from '../point-difference.ts'
-import type { Action } from '../program.ts'
+import type { ActionWrapper } from '../program.ts'
 
 type DiffOptions = {
   part?: string[]
-  mode?: RestoreChoice['mode']
+  mode?: DriverRestoreOptions['mode']
   repository?: string
 }
 
 /** Registers `diff`. */
-export function addDiffCommand(program: Command, action: Action): void {
+export function addDiffCommand(program: Command, action: ActionWrapper): void {
   program
     .command('diff <source> [point] [other]')
     .description('show what a restore in place would change, or compare two recovery points')
-    .option('--part <name>', 'compare only this part; repeatable', again)
+    .option('--part <name>', 'compare only this part; repeatable', collectRepeated)
     .addOption(new Option('--mode <mode>', 'assume this mode of the restore').choices(['replace', 'upsert']))
     .option('--repository <name>', 'read the copies in this repository')
     .action(
@@ -32,24 +32,28 @@ export function addDiffCommand(program: Command, action: Action): void {
         const { part, mode, repository } = o
         if (point !== undefined && other !== undefined) return comparePoints(context, source, [point, other], o)
         const choice = { ...(part && { parts: part }), ...(mode && { mode }) }
-        const found = await differenceFor(context, { source, wanted: point ?? 'latest', repository }, choice)
-        context.output.result(found, lines(found))
+        const found = await previewRestore(context, { source, wanted: point ?? 'latest', repository }, choice)
+        context.output.result(found, formatRestorePreview(found))
       }),
     )
 }
 
-interface Wanted {
+interface DiffTarget {
   source: string
   /** A recovery point ID, or `latest`. */
   wanted: string
   repository: string | undefined
 }
 
-type Found = Difference & { source: string; id: string; repository: string; host: string; warnings: string[] }
+type RestorePreview = RestoreDiff & { source: string; id: string; repository: string; host: string; warnings: string[] }
 
-async function differenceFor(context: CommandContext, { source, wanted, repository }: Wanted, choice: RestoreChoice): Promise<Found> {
+async function previewRestore(
+  context: CommandContext,
+  { source, wanted, repository }: DiffTarget,
+  choice: DriverRestoreOptions,
+): Promise<RestorePreview> {
   return withServices(context, async (services, config) => {
-    sourceOf(config, source)
+    getSourceConfig(config, source)
     const driver = await services.driver(source)
     if (!driver.diff)
       throw new HoldfastError(
@@ -63,43 +67,43 @@ async function differenceFor(context: CommandContext, { source, wanted, reposito
     const stopping = new AbortController()
     const stop = () => stopping.abort(new Error('stopped by Ctrl-C'))
     process.on('SIGINT', stop)
-    let chosen: Choice | undefined
+    let chosen: PointSelection | undefined
     try {
       const { signal } = stopping
-      const looked = await fromPlaces(services, config, { source, repository }, async (place) => {
+      const compared = await readWithReplicaFallback(services, config, { source, repository }, async (place) => {
         // Resolve `latest` only once, so that a fallback to a replica uses the same recovery point.
-        chosen ??= await choose(place.catalog, source, wanted)
+        chosen ??= await selectDiffPoint(place.catalog, source, wanted)
         const { manifest } = await place.catalog.readManifest(source, chosen.id)
-        const artifacts = createSource({
+        const artifacts = createArtifactSource({
           store: await services.store(place.repository),
           identityFile: config.encryption.identityFile,
           headersOf: place.catalog.headers(),
           signal,
         })
         const found = await driver.diff?.(manifest, choice, { context: { signal, onProgress: () => {} }, source: artifacts })
-        return { ...(found as Difference), id: manifest.id }
+        return { ...(found as RestoreDiff), id: manifest.id }
       })
-      const warnings = [...(chosen?.warnings ?? []), ...looked.warnings]
-      return { source, repository: looked.repository, host: hostname(), ...looked.found, warnings }
+      const warnings = [...(chosen?.warnings ?? []), ...compared.warnings]
+      return { source, repository: compared.repository, host: hostname(), ...compared.found, warnings }
     } finally {
       process.off('SIGINT', stop)
     }
   })
 }
 
-async function choose(catalog: Catalog, source: string, wanted: string): Promise<Choice> {
+async function selectDiffPoint(catalog: Catalog, source: string, wanted: string): Promise<PointSelection> {
   if (wanted !== 'latest') return { id: wanted, warnings: [] }
-  const found = soundestOf(await catalog.listPoints(source), Date.now())
+  const found = selectDefaultPoint(await catalog.listPoints(source), Date.now())
   if (found) return found
   throw new HoldfastError('NOT_FOUND', `${source} has no recovery point`, { object: source, next: `holdfast backup ${source}` })
 }
 
-function lines(found: Found): string[] {
-  const { id, host, target, added, changed, removed, same, changes, warnings } = found
+function formatRestorePreview(preview: RestorePreview): string[] {
+  const { id, host, target, added, changed, removed, same, changes, warnings } = preview
   const more = added + changed + removed - changes.length
   return [
     `Restoring ${id} over ${target} on ${host}: ${added} added, ${changed} changed, ${removed} removed, ${same} the same`,
-    ...changeLines(found),
+    ...formatChangeLines(preview),
     ...(more > 0 ? [`and ${more} more`] : []),
     ...warnings.map((warning) => `warning: ${warning}`),
   ]

@@ -3,24 +3,24 @@ import { resolve } from 'node:path'
 import type { Command } from 'commander'
 import { generateSigningKey } from '../../catalog/signing.ts'
 import { loadConfig } from '../../config/load.ts'
-import type { OldestOpened, WorkflowResult } from '../../contract/results.ts'
-import { shortRecipient } from '../../core/age-recipients.ts'
+import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
+import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { CommandContext } from '../context.ts'
-import { writeNew } from '../init/files.ts'
-import { DETACH, RETRIEVE } from '../context.ts'
-import type { Action } from '../program.ts'
+import { writeNewFile } from '../init/files.ts'
+import { DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 /** Registers the commands for encryption and signing keys. */
-export function addKeyCommands(program: Command, action: Action): void {
+export function addKeyCommands(program: Command, action: ActionWrapper): void {
   program
     .command('rotate-keys [source]')
     .description('make existing recovery points readable for the configured recipients')
     .option('--dry-run', 'show how many are not readable for them, and change nothing', false)
-    .option(...RETRIEVE)
-    .option(...DETACH)
-    .action(action(rotate))
+    .option(...RETRIEVE_OPTION)
+    .option(...DETACH_OPTION)
+    .action(action(runRotateKeys))
   program
     .command('new-signing-key <file>')
     .description('create a new signing key, and print how to configure it')
@@ -32,7 +32,7 @@ export function addKeyCommands(program: Command, action: Action): void {
     .action(
       action(async (context, source: string | undefined) => {
         const { result } = await runWorkflow(context, 'checkKeys', { source })
-        context.output.result(result, result?.sources.flatMap(checkedLines) ?? [])
+        context.output.result(result, result?.sources.flatMap(formatKeyCheckResult) ?? [])
       }),
     )
 }
@@ -65,7 +65,7 @@ async function newSigningKey(context: CommandContext, path: string, { id }: { id
     )
   const file = resolve(path)
   const { privateKeyPem, publicKey } = generateSigningKey()
-  await writeNew(file, privateKeyPem, 0o600)
+  await writeNewFile(file, privateKeyPem, 0o600)
   context.output.result({ file, keyId: id, publicKey }, [
     `wrote ${file}, readable by you only`,
     `First add the public key on every machine, and keep the old ones: signing.publicKeys.${id}: ${JSON.stringify(publicKey)}`,
@@ -73,30 +73,34 @@ async function newSigningKey(context: CommandContext, path: string, { id }: { id
   ])
 }
 
-async function rotate(
+async function runRotateKeys(
   context: CommandContext,
   source: string | undefined,
   { dryRun, retrieve: thaw, detach }: { dryRun: boolean; retrieve: boolean; detach: boolean },
 ): Promise<void> {
   const { workflowId, result } = await runWorkflow(context, 'rotateKeys', { source, dryRun, ...(thaw && { thaw }) }, { detach })
-  context.output.result(result ?? { workflowId }, result ? rotatedLines(result, dryRun) : [workflowId])
+  context.output.result(result ?? { workflowId }, result ? formatRotationResult(result, dryRun) : [workflowId])
 }
 
-function rotatedLines({ sources }: WorkflowResult<'rotateKeys'>, dryRun: boolean): string[] {
+function formatRotationResult({ sources }: WorkflowResult<'rotateKeys'>, dryRun: boolean): string[] {
   return sources.flatMap(({ source, recipients, points, rotated, former }) => [
-    `${source}: ${rotated} of ${points} recovery points ${dryRun ? 'would be made' : 'made'} readable for ${recipients.map(shortRecipient).join(', ')}`,
+    `${source}: ${rotated} of ${points} recovery points ${dryRun ? 'would be made' : 'made'} readable for ${recipients.map(abbreviateRecipient).join(', ')}`,
     ...Object.entries(former).map(
-      ([one, count]) => `  ${shortRecipient(one)} is no longer a recipient, but can still read ${count} of them until they are deleted`,
+      ([one, count]) =>
+        `  ${abbreviateRecipient(one)} is no longer a recipient, but can still read ${count} of them until they are deleted`,
     ),
   ])
 }
 
-function checkedLines({ source, copies = [], ...own }: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
-  return [`${source}: ${oldestLine(own)}`, ...copies.map(({ repository, ...there }) => `${source} in ${repository}: ${oldestLine(there)}`)]
+function formatKeyCheckResult({ source, copies = [], ...own }: WorkflowResult<'checkKeys'>['sources'][number]): string[] {
+  return [
+    `${source}: ${formatOldestPoint(own)}`,
+    ...copies.map(({ repository, ...replica }) => `${source} in ${repository}: ${formatOldestPoint(replica)}`),
+  ]
 }
 
-function oldestLine({ point, part, looked, archived }: OldestOpened): string {
-  const passed = archived === undefined ? '' : `; ${archived} recovery points in an archive storage class were not checked`
-  if (point === undefined) return `no ${archived === undefined ? '' : 'readable '}recovery point is encrypted${passed}`
-  return `${point} can be decrypted (${part}, ${looked === 'whole' ? 'read completely' : 'only its beginning was read'})${passed}`
+function formatOldestPoint({ point, part, looked, archived }: DecryptionCheck): string {
+  const skippedNote = archived === undefined ? '' : `; ${archived} recovery points in an archive storage class were not checked`
+  if (point === undefined) return `no ${archived === undefined ? '' : 'readable '}recovery point is encrypted${skippedNote}`
+  return `${point} can be decrypted (${part}, ${looked === 'whole' ? 'read completely' : 'only its beginning was read'})${skippedNote}`
 }

@@ -2,10 +2,10 @@
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
 import { byOption, withServices } from '../context.ts'
-import type { Action } from '../program.ts'
+import type { ActionWrapper } from '../program.ts'
 
 /** Registers `mcp`, which serves a local AI agent on stdin and stdout. */
-export function addMcpCommand(program: Command, action: Action): void {
+export function addMcpCommand(program: Command, action: ActionWrapper): void {
   program
     .command('mcp')
     .description('serve an AI agent with MCP, on stdin and stdout')

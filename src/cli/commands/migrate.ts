@@ -3,8 +3,8 @@ import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import type { MigrationResult } from '../../contract/results.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { byOption, type CommandContext, DETACH } from '../context.ts'
-import type { Action } from '../program.ts'
+import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 interface MigrateOptions {
@@ -16,7 +16,7 @@ interface MigrateOptions {
   detach: boolean
 }
 /** Registers `migrate`. */
-export function addMigrateCommand(program: Command, action: Action): void {
+export function addMigrateCommand(program: Command, action: ActionWrapper): void {
   program
     .command('migrate <source>')
     .description('back up, migrate the schema and check it; restore the backup if that fails')
@@ -25,19 +25,19 @@ export function addMigrateCommand(program: Command, action: Action): void {
     .option('--from <schemaVersion>', 'record the schema version before the migration')
     .option('-d, --description <text>', 'describe the recovery point')
     .addOption(byOption())
-    .option(...DETACH)
+    .option(...DETACH_OPTION)
     .action(action(migrate))
 }
 
 async function migrate(context: CommandContext, source: string, o: MigrateOptions): Promise<void> {
   const { to: schemaVersion, from, description, by: requestedBy, detach } = o
-  const run = o.run ?? (await onlyMigration(context, source))
+  const run = o.run ?? (await selectOnlyMigration(context, source))
   const input = { source, schemaVersion, run, from, description, requestedBy }
   const { workflowId, result } = await runWorkflow(context, 'migrate', input, { detach })
-  context.output.result(result ?? { workflowId }, result ? lines(source, schemaVersion, result) : [workflowId])
+  context.output.result(result ?? { workflowId }, result ? formatMigrationResult(source, schemaVersion, result) : [workflowId])
 }
 
-async function onlyMigration({ options }: CommandContext, source: string): Promise<string> {
+async function selectOnlyMigration({ options }: CommandContext, source: string): Promise<string> {
   const { sources } = await loadConfig(options.config)
   const names = Object.keys(sources[source]?.migrations ?? {})
   if (names[0] !== undefined && names.length === 1) return names[0]
@@ -47,12 +47,16 @@ async function onlyMigration({ options }: CommandContext, source: string): Promi
   })
 }
 
-function lines(source: string, schemaVersion: string, { run, recoveryPoint, proof, said, seconds, warnings }: MigrationResult): string[] {
-  const proved = proof ? `, verification (${proof.depth}) ${proof.ok ? 'passed' : 'FAILED'}` : ''
+function formatMigrationResult(
+  source: string,
+  schemaVersion: string,
+  { run, recoveryPoint, proof, said, seconds, warnings }: MigrationResult,
+): string[] {
+  const verificationNote = proof ? `, verification (${proof.depth}) ${proof.ok ? 'passed' : 'FAILED'}` : ''
   return [
     `${source} was migrated to ${schemaVersion} by ${run} in ${seconds.toFixed(1)} s`,
     ...(said ? said.split('\n').map((line) => `  ${line}`) : []),
-    `backup from before: ${recoveryPoint}${proved}`,
+    `backup from before: ${recoveryPoint}${verificationNote}`,
     ...warnings.map((warning) => `warning: ${warning}`),
   ]
 }

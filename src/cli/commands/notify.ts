@@ -1,12 +1,12 @@
 /** Implements `notify --test`, which sends a test message through each notification channel. */
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
-import type { Message } from '../../contract/notify.ts'
+import type { NotificationMessage } from '../../contract/notify.ts'
 import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Action } from '../program.ts'
+import type { ActionWrapper } from '../program.ts'
 
 /** Registers `notify`. */
-export function addNotifyCommand(program: Command, action: Action): void {
+export function addNotifyCommand(program: Command, action: ActionWrapper): void {
   program
     .command('notify')
     .description('send a test message through each channel, from this machine')
@@ -18,12 +18,12 @@ export function addNotifyCommand(program: Command, action: Action): void {
         const { send } = await import('../../notify/send.ts')
         const { channels } = config.notifications
         const results = await Promise.all(
-          chosen(Object.keys(channels), o.channel).map(async (channel) => {
+          selectChannels(Object.keys(channels), o.channel).map(async (channel) => {
             const { type, audience } = channels[channel] ?? {}
-            const message = testMessage(channel, audience === 'customers')
+            const message = createTestMessage(channel, audience === 'customers')
             const problem = await send(config, message)
               // Resolve the PagerDuty incident immediately, so that the test leaves no open incident.
-              .then((lacking) => (type === 'pagerduty' ? send(config, { ...message, event: 'ended' }) : lacking))
+              .then((warning) => (type === 'pagerduty' ? send(config, { ...message, event: 'ended' }) : warning))
               .catch(messageOf)
             return { channel, ok: problem === undefined, ...(problem !== undefined && { problem }) }
           }),
@@ -37,7 +37,7 @@ export function addNotifyCommand(program: Command, action: Action): void {
     )
 }
 
-function chosen(all: readonly string[], wanted: string | undefined): string[] {
+function selectChannels(all: readonly string[], wanted: string | undefined): string[] {
   if (all.length === 0)
     throw new HoldfastError('NOT_FOUND', 'No channel is configured', {
       object: 'notifications',
@@ -48,7 +48,7 @@ function chosen(all: readonly string[], wanted: string | undefined): string[] {
   throw new HoldfastError('NOT_FOUND', `There is no channel "${wanted}"`, { object: wanted, next: `choose one of ${all.join(', ')}` })
 }
 
-function testMessage(channel: string, customers: boolean): Message {
+function createTestMessage(channel: string, customers: boolean): NotificationMessage {
   const at = new Date().toISOString()
   return {
     channel,

@@ -1,22 +1,22 @@
 /** Implements the commands that manage recovery points: `list`, `show`, `stats`, `delete`, `hold`, `accept-shrink` and `import`. */
 import type { Command } from 'commander'
 import { omissionLines } from '../../core/omissions.ts'
-import type { Survey } from '../../catalog/survey.ts'
+import type { CatalogListing } from '../../catalog/survey.ts'
 import { loadConfig } from '../../config/load.ts'
-import { shortRecipient } from '../../core/age-recipients.ts'
+import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
-import type { Hold, Manifest, PointSummary, Proof } from '../../core/records.ts'
+import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
 import { byOption, type CommandContext, oneOf, withServices } from '../context.ts'
-import { bytes } from '../../core/readable.ts'
-import { columns } from '../output.ts'
-import { openPoint, type PlacedPoint, type Places, surveyPlaces } from '../../state/points.ts'
-import type { Action } from '../program.ts'
-import { copiesLines } from '../status-lines.ts'
+import { formatBytes } from '../../core/readable.ts'
+import { formatColumns } from '../output.ts'
+import { openPoint, type LocatedPoint, type PointListing, listRecoveryPoints } from '../../state/points.ts'
+import type { ActionWrapper } from '../program.ts'
+import { formatReplicas } from '../status-lines.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
-interface Filter {
+interface PointFilter {
   kind?: string
   verified: boolean
   tag?: string
@@ -24,7 +24,7 @@ interface Filter {
 }
 
 /** Registers `list`, `show`, `delete`, `hold` and `accept-shrink`. */
-export function addPointCommands(program: Command, action: Action): void {
+export function addPointCommands(program: Command, action: ActionWrapper): void {
   program
     .command('list [source]')
     .description('list recovery points, oldest first')
@@ -33,14 +33,14 @@ export function addPointCommands(program: Command, action: Action): void {
     .option('-t, --tag <tag>', 'list only those with this tag')
     .option('--signed-by <key>', 'list only those with a record that this key signed')
     .action(
-      action(async (context, source: string | undefined, filter: Filter) => {
-        if (filter.signedBy !== undefined) await requireKey(context, filter.signedBy)
-        const { points, problems, copies } = await surveyAll(context, source)
-        const shown = points.filter((point) => fits(point, filter))
+      action(async (context, source: string | undefined, filter: PointFilter) => {
+        if (filter.signedBy !== undefined) await requireSigningKey(context, filter.signedBy)
+        const { points, problems, copies } = await loadPointListing(context, source)
+        const shown = points.filter((point) => matchesFilter(point, filter))
         context.output.result({ points: shown, total: shown.length, problems, copies }, [
-          ...(shown.length === 0 ? ['no recovery points'] : table(shown)),
-          ...Object.entries(copies).flatMap(([source, each]) => copiesLines({ source, copies: each })),
-          ...problemLines(problems),
+          ...(shown.length === 0 ? ['no recovery points'] : formatPointTable(shown)),
+          ...Object.entries(copies).flatMap(([source, each]) => formatReplicas({ source, copies: each })),
+          ...formatUntrustedRecords(problems),
         ])
         return problems.length > 0 ? EXIT.degraded : EXIT.ok
       }),
@@ -62,14 +62,14 @@ export function addPointCommands(program: Command, action: Action): void {
           ])
           const storageClasses = points.find((point) => point.id === id)?.storageClasses
           const shrink = findUnacceptedShrink(points)
-          const readable = readers.map((recipient) => `readable with the key ${shortRecipient(recipient)}`)
+          const readable = readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`)
           context.output.result({ manifest, digest, repository, copies: others, storageClasses, proofs, holds, readers }, [
-            ...manifestLines(manifest),
+            ...formatManifest(manifest),
             storageClasses && `storage classes: ${storageClasses.join(', ')}`,
             ...(others.length > 0 ? [`in ${repository}; also in ${others.join(', ')}`] : []),
             ...readable,
             shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
-            ...noteLines(proofs, holds),
+            ...formatAnnotations(proofs, holds),
           ])
         }),
       ),
@@ -113,7 +113,7 @@ export function addPointCommands(program: Command, action: Action): void {
   addAcceptShrinkCommand(program, action)
 }
 
-function addAcceptShrinkCommand(program: Command, action: Action): void {
+function addAcceptShrinkCommand(program: Command, action: ActionWrapper): void {
   program
     .command('accept-shrink <source> <point>')
     .description('accept that a source shrank, and release the recovery point that was held for it')
@@ -134,9 +134,9 @@ function addAcceptShrinkCommand(program: Command, action: Action): void {
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-export async function surveyAll(context: CommandContext, source?: string): Promise<Places> {
+export async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing> {
   return withServices(context, async (services, config) => {
-    const found = await surveyPlaces(services, config, source)
+    const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
       const next = `use one of ${Object.keys(config.sources).join(', ') || 'none'}`
       throw new HoldfastError('NOT_FOUND', `There is no source "${source}", neither in the configuration nor in a repository`, {
@@ -149,12 +149,12 @@ export async function surveyAll(context: CommandContext, source?: string): Promi
 }
 
 /** Formats records that may be tampered with or forged, and that an operator must investigate. */
-export function problemLines(problems: Survey['problems']): string[] {
+export function formatUntrustedRecords(problems: CatalogListing['problems']): string[] {
   return problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)
 }
 
 /** Rejects an unknown key ID. Otherwise a typo would produce an empty list and suggest that the key is unused. */
-async function requireKey(context: CommandContext, id: string): Promise<void> {
+async function requireSigningKey(context: CommandContext, id: string): Promise<void> {
   const { publicKeys } = (await loadConfig(context.options.config)).signing
   if (Object.hasOwn(publicKeys, id)) return
   throw new HoldfastError('INPUT_INVALID', `signing.publicKeys has no key "${id}"`, {
@@ -163,18 +163,18 @@ async function requireKey(context: CommandContext, id: string): Promise<void> {
   })
 }
 
-function fits(point: PointSummary, { kind, verified, tag, signedBy }: Filter): boolean {
+function matchesFilter(point: PointSummary, { kind, verified, tag, signedBy }: PointFilter): boolean {
   const signed = !signedBy || point.signers?.includes(signedBy)
   return signed === true && (!kind || point.kind === kind) && (!verified || point.good) && (!tag || point.tags.includes(tag))
 }
 
-function table(points: PlacedPoint[]): string[] {
+function formatPointTable(points: LocatedPoint[]): string[] {
   const proof = ({ proof: last }: PointSummary) => (last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified')
   const rows = points.map((p) => [
     p.source,
     p.id,
     p.kind,
-    bytes(p.storedBytes),
+    formatBytes(p.storedBytes),
     proof(p),
     p.held ? 'held' : '',
     p.tags.join(','),
@@ -183,26 +183,26 @@ function table(points: PlacedPoint[]): string[] {
   ])
   const where = points.some(({ repositories }) => repositories) ? 'in' : ''
   const cold = points.some(({ storageClasses }) => storageClasses) ? 'class' : ''
-  return columns([['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', where, cold], ...rows])
+  return formatColumns([['source', 'id', 'kind', 'stored', 'verification', 'hold', 'tags', where, cold], ...rows])
 }
 
-function manifestLines(manifest: Manifest): (string | undefined)[] {
+function formatManifest(manifest: Manifest): (string | undefined)[] {
   const { consistency, reference } = manifest
   return [
     `${manifest.source} ${manifest.id} (${manifest.driver}, ${manifest.kind})`,
     `created ${manifest.createdAt}, completed ${manifest.completedAt}, signed by ${manifest.signature?.keyId}`,
     manifest.description && `description: ${manifest.description}`,
-    `${bytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${bytes(manifest.storedBytes)} compressed and encrypted`,
+    `${formatBytes(manifest.sizeBytes)} in ${manifest.fileCount} files, ${formatBytes(manifest.storedBytes)} compressed and encrypted`,
     `consistent at ${[consistency.lsn, consistency.restorePoint, consistency.time].filter(Boolean).join(', ')}`,
     reference && `engine ${reference.engine}: ${reference.label}, WAL ${reference.walStart} to ${reference.walStop}`,
-    ...manifest.artifacts.map((a) => `artifact ${a.part} (${a.role}): ${bytes(a.storedBytes)}, blake3 ${a.blake3.slice(0, 16)}…`),
+    ...manifest.artifacts.map((a) => `artifact ${a.part} (${a.role}): ${formatBytes(a.storedBytes)}, blake3 ${a.blake3.slice(0, 16)}…`),
     ...Object.entries(manifest.versions).map(([name, version]) => `version ${name}: ${version}`),
     ...manifest.warnings.map((warning) => `warning: ${warning}`),
     ...omissionLines(manifest.omissions),
   ]
 }
 
-function noteLines(proofs: Proof[], holds: Hold[]): string[] {
+function formatAnnotations(proofs: VerificationRecord[], holds: Hold[]): string[] {
   return [
     ...proofs.flatMap(({ depth, ok, completedAt, assertions }) => [
       `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${assertions.filter((a) => a.ok).length} of ${assertions.length} checks`,

@@ -1,8 +1,8 @@
 /** rebuild: a projection built anew from its events, by the application that owns it. */
 import type { Command } from 'commander'
 import { HoldfastError } from '../../core/errors.ts'
-import { again, byOption, DETACH } from '../context.ts'
-import type { Action } from '../program.ts'
+import { collectRepeated, byOption, DETACH_OPTION } from '../context.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 interface RebuildOptions {
@@ -12,16 +12,16 @@ interface RebuildOptions {
 }
 
 /** Registers `rebuild`, which asks an application to rebuild a projection from its events. */
-export function addRebuildCommand(program: Command, action: Action): void {
+export function addRebuildCommand(program: Command, action: ActionWrapper): void {
   program
     .command('rebuild <projection>')
     .description('rebuild a projection through the admin API of its application')
-    .option('--set <key=value>', 'override a value of the configured body, like from_sequence=0; repeatable', again)
+    .option('--set <key=value>', 'override a value of the configured body, like from_sequence=0; repeatable', collectRepeated)
     .addOption(byOption())
-    .option(...DETACH)
+    .option(...DETACH_OPTION)
     .action(
       action(async (context, projection: string, { set = [], by, detach }: RebuildOptions) => {
-        const parameters = Object.fromEntries(set.map(parameterOf))
+        const parameters = Object.fromEntries(set.map(parseParameter))
         const input = { projection, parameters, requestedBy: by }
         const { workflowId, result } = await runWorkflow(context, 'rebuildProjection', input, { detach })
         context.output.result(result ?? { workflowId }, [result ? `rebuilt ${projection}: ${JSON.stringify(result.said)}` : workflowId])
@@ -30,7 +30,7 @@ export function addRebuildCommand(program: Command, action: Action): void {
 }
 
 /** Parses `name=value`. The value is read as JSON if possible, and as a string otherwise. */
-function parameterOf(text: string): [string, unknown] {
+function parseParameter(text: string): [string, unknown] {
   const at = text.indexOf('=')
   if (at < 1)
     throw new HoldfastError('INPUT_INVALID', `"${text}" is not a parameter`, {

@@ -1,32 +1,35 @@
 /** repository init, repository attach: the two commands that connect a configuration with a repository ID. */
 import { type Command, InvalidArgumentError } from 'commander'
 import { loadConfig } from '../../config/load.ts'
-import { named } from '../../config/named.ts'
+import { getConfigEntry } from '../../config/named.ts'
 import { saveRepositoryId } from '../../config/save-repository-id.ts'
 import { repositoryId } from '../../config/schema/repositories.ts'
 import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { findRepositoryId, initRepository } from '../../storage/init-repository.ts'
 import type { CommandContext } from '../context.ts'
-import type { Action } from '../program.ts'
+import type { ActionWrapper } from '../program.ts'
 
 /** Registers `repository init` and `repository attach`, which write a repository ID into the configuration. */
-export function addRepositoryCommands(program: Command, action: Action): void {
+export function addRepositoryCommands(program: Command, action: ActionWrapper): void {
   const repository = program.command('repository').description('create a repository, or use an existing one')
   repository
     .command('init <name>')
     .description('create a new repository, and write its ID into the configuration')
-    .option('--id <uuid>', 'use this ID, which a read-only configuration already contains; random by default', parseId)
-    .action(action(init))
-  repository.command('attach <name>').description('use an existing repository: write its ID into the configuration').action(action(attach))
+    .option('--id <uuid>', 'use this ID, which a read-only configuration already contains; random by default', parseRepositoryId)
+    .action(action(runRepositoryInit))
+  repository
+    .command('attach <name>')
+    .description('use an existing repository: write its ID into the configuration')
+    .action(action(runRepositoryAttach))
 }
 
-function parseId(text: string): string {
+function parseRepositoryId(text: string): string {
   if (repositoryId.safeParse(text).success) return text
   throw new InvalidArgumentError('a UUID, as uuidgen prints it')
 }
 
-async function init(context: CommandContext, name: string, options: { id?: string }): Promise<number> {
-  const config = named('repository', (await loadConfig(context.options.config)).repositories, name)
+async function runRepositoryInit(context: CommandContext, name: string, options: { id?: string }): Promise<number> {
+  const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const refuse = (why: string, next: string) =>
     new HoldfastError('REPOSITORY_MISMATCH', `Cannot initialize the repository ${name}: ${why}`, { object: name, next })
   const existing = await findRepositoryId(config)
@@ -43,8 +46,8 @@ async function init(context: CommandContext, name: string, options: { id?: strin
   return saveAndReport(context, { name, id, configuredId: config.id, summary })
 }
 
-async function attach(context: CommandContext, name: string): Promise<number> {
-  const config = named('repository', (await loadConfig(context.options.config)).repositories, name)
+async function runRepositoryAttach(context: CommandContext, name: string): Promise<number> {
+  const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
   const id = await findRepositoryId(config)
   if (id === undefined)
     throw new HoldfastError('REPOSITORY_MISMATCH', `Cannot attach the repository ${name}: its location has no repository ID`, {

@@ -1,15 +1,15 @@
 /** Implements the commands that recover data: `restore`, `pitr`, `copy-back`, `discard` and `rebuild`. */
 import { type Command, Option } from 'commander'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { onHost, recoveredLines, restoreLines } from '../../runs/outcome.ts'
-import { again, byOption, type CommandContext } from '../context.ts'
-import { progressText } from '../../runs/progress.ts'
+import { formatHostSuffix, formatRecoveryReport, formatRestoreReport } from '../../runs/outcome.ts'
+import { collectRepeated, byOption, type CommandContext } from '../context.ts'
+import { formatProgress } from '../../runs/progress.ts'
 import { restoreOffline } from '../offline.ts'
-import type { Action } from '../program.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 import { addCopyBackCommand, restoreTables } from './tables.ts'
 
-interface RestoreOptions {
+interface RestoreCommandOptions {
   inPlace: boolean
   confirm?: string
   safetyBackup: boolean
@@ -41,7 +41,7 @@ interface PitrOptions {
 }
 
 /** Registers `restore`, `pitr`, `copy-back` and `discard`. */
-export function addRestoreCommands(program: Command, action: Action): void {
+export function addRestoreCommands(program: Command, action: ActionWrapper): void {
   program
     .command('restore [source] [point]')
     // `source` is required. The parser treats it as optional so that `--offline` can print a complete example if it is missing.
@@ -54,13 +54,17 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--offline', 'restore with only a repository and a key: no Temporal, no configuration', false)
     .option('--repository <url>', 'read this repository; with --offline its address, like s3://bucket/prefix')
     .option('--identity <file>', 'with --offline: decrypt with this age identity')
-    .option('--public-key <id=base64>', 'with --offline: trust records that this key signed; repeatable', again)
-    .option('--engine-setting <name=value>', 'with --offline: set an option of pgBackRest, like repo1-path=/mnt; repeatable', again)
+    .option('--public-key <id=base64>', 'with --offline: trust records that this key signed; repeatable', collectRepeated)
+    .option(
+      '--engine-setting <name=value>',
+      'with --offline: set an option of pgBackRest, like repo1-path=/mnt; repeatable',
+      collectRepeated,
+    )
     .option('--into <place>', 'restore to this folder, name or new table; with --offline a new folder')
-    .option('--table <name>', 'restore this table, and show what copy-back would change; repeatable', again)
+    .option('--table <name>', 'restore this table, and show what copy-back would change; repeatable', collectRepeated)
     .option('--time <time>', 'with --table: as it was at this time, from a physical backup')
     .option('--timeline <number>', 'with --time: choose the timeline, if that time is on several', Number)
-    .option('--part <name>', 'restore only this part, like a file, a collection or a schema; repeatable', again)
+    .option('--part <name>', 'restore only this part, like a file, a collection or a schema; repeatable', collectRepeated)
     .addOption(
       new Option('--mode <mode>', 'existing data: refuse it (empty), replace it, or add to it (upsert)').choices([
         'empty',
@@ -71,9 +75,9 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--to <time>', 'also replay the log up to this time, or to latest; not every driver can')
     .option('--to-sequence <number>', 'leave out the events after this one; not every driver can', Number)
     .action(
-      action((context, source: string | undefined, point: string | undefined, o: RestoreOptions) => {
-        refuseIgnored(o)
-        return o.offline ? offline(context, source, point, o) : restore(context, source, point, o)
+      action((context, source: string | undefined, point: string | undefined, o: RestoreCommandOptions) => {
+        validateRestoreFlags(o)
+        return o.offline ? runOfflineRestore(context, source, point, o) : runRestore(context, source, point, o)
       }),
     )
 
@@ -88,12 +92,12 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .option('--latest', 'recover to the end of the archive')
     .option('--timeline <number>', 'choose the timeline, if the target is on several', Number)
     .option('--repository <name>', 'start from the replica in this repository')
-    .option('--table <name>', 'show what copy-back would change in this table; repeatable', again)
+    .option('--table <name>', 'show what copy-back would change in this table; repeatable', collectRepeated)
     .action(
       action(async (context, source: string, o: PitrOptions) => {
         const { table, repository, ...target } = o
         const { result } = await runWorkflow(context, 'pointInTimeRecovery', { source, target, tables: table, repository })
-        context.output.result(result, result ? recoveredLines(result) : [])
+        context.output.result(result, result ? formatRecoveryReport(result) : [])
       }),
     )
 
@@ -106,7 +110,7 @@ export function addRestoreCommands(program: Command, action: Action): void {
     .action(
       action(async (context, source: string, instance: string, { host }: { host?: string }) => {
         const { result } = await runWorkflow(context, 'discardInstance', { source, instance, host })
-        context.output.result(result ?? { source, instance }, [`discarded ${instance}${onHost(result?.host)}`])
+        context.output.result(result ?? { source, instance }, [`discarded ${instance}${formatHostSuffix(result?.host)}`])
       }),
     )
 }
@@ -115,7 +119,7 @@ export function addRestoreCommands(program: Command, action: Action): void {
  * Flags that only apply together with another flag, keyed by that flag. They are rejected otherwise, because ignoring them would mislead
  * the user.
  */
-const NEEDS = {
+const DEPENDENT_FLAGS = {
   inPlace: { '--confirm': 'confirm' },
   time: { '--timeline': 'timeline' },
   offline: {
@@ -125,7 +129,7 @@ const NEEDS = {
   },
 } as const
 
-function refuseIgnored(o: RestoreOptions): void {
+function validateRestoreFlags(o: RestoreCommandOptions): void {
   if (o.inPlace && o.offline) {
     throw new HoldfastError('INPUT_INVALID', '--in-place and --offline cannot be combined', {
       object: '--offline',
@@ -133,18 +137,22 @@ function refuseIgnored(o: RestoreOptions): void {
     })
   }
   const narrowing = (o.part && '--part') || (o.mode && '--mode') || (o.to && '--to') || (o.toSequence !== undefined && '--to-sequence')
-  const besideTable = o.table && (narrowing || (o.inPlace && '--in-place'))
-  if (besideTable)
-    throw new HoldfastError('INPUT_INVALID', `${besideTable} cannot be combined with --table`, {
-      object: besideTable,
-      next: `leave ${besideTable} out: the restore prints the command that copies the table into the live database`,
+  const conflictWithTable = o.table && (narrowing || (o.inPlace && '--in-place'))
+  if (conflictWithTable)
+    throw new HoldfastError('INPUT_INVALID', `${conflictWithTable} cannot be combined with --table`, {
+      object: conflictWithTable,
+      next: `leave ${conflictWithTable} out: the restore prints the command that copies the table into the live database`,
     })
-  const chosen = o.offline && (narrowing || (o.table && '--table'))
-  if (chosen)
-    throw new HoldfastError('INPUT_INVALID', `${chosen} cannot be combined with --offline, which restores the whole recovery point`, {
-      object: chosen,
-      next: `leave ${chosen} out`,
-    })
+  const conflictWithOffline = o.offline && (narrowing || (o.table && '--table'))
+  if (conflictWithOffline)
+    throw new HoldfastError(
+      'INPUT_INVALID',
+      `${conflictWithOffline} cannot be combined with --offline, which restores the whole recovery point`,
+      {
+        object: conflictWithOffline,
+        next: `leave ${conflictWithOffline} out`,
+      },
+    )
   if (o.time !== undefined && !o.table)
     throw new HoldfastError('INPUT_INVALID', '--time needs --table', {
       object: '--time',
@@ -165,7 +173,7 @@ function refuseIgnored(o: RestoreOptions): void {
     ['time', '--time'],
     ['offline', '--offline'],
   ] as const) {
-    const ignored = Object.entries(NEEDS[needed]).find(([, key]) => o[key] !== undefined)?.[0]
+    const ignored = Object.entries(DEPENDENT_FLAGS[needed]).find(([, key]) => o[key] !== undefined)?.[0]
     if (ignored === undefined || o[needed]) continue
     throw new HoldfastError('INPUT_INVALID', `${ignored} needs ${option}`, {
       object: ignored,
@@ -174,7 +182,12 @@ function refuseIgnored(o: RestoreOptions): void {
   }
 }
 
-async function restore(context: CommandContext, source: string | undefined, point: string | undefined, o: RestoreOptions): Promise<number> {
+async function runRestore(
+  context: CommandContext,
+  source: string | undefined,
+  point: string | undefined,
+  o: RestoreCommandOptions,
+): Promise<number> {
   if (source === undefined)
     throw new HoldfastError('INPUT_INVALID', "missing required argument 'source'", { object: 'source', next: 'holdfast restore --help' })
   if (o.table) {
@@ -193,11 +206,16 @@ async function restore(context: CommandContext, source: string | undefined, poin
   const target = o.inPlace ? 'live' : 'beside'
   const input = { source, recoveryPoint: point ?? 'latest', target, confirm: o.confirm, requestedBy: o.by, ...choice }
   const { result } = await runWorkflow(context, 'restore', input)
-  context.output.result(result, result ? restoreLines(result) : [])
+  context.output.result(result, result ? formatRestoreReport(result) : [])
   return EXIT.ok
 }
 
-async function offline(context: CommandContext, source: string | undefined, point: string | undefined, o: RestoreOptions): Promise<number> {
+async function runOfflineRestore(
+  context: CommandContext,
+  source: string | undefined,
+  point: string | undefined,
+  o: RestoreCommandOptions,
+): Promise<number> {
   const { repository, identity, publicKey, into } = o
   if (!source || !repository || !identity || !publicKey || !into) {
     const next = `holdfast restore --offline --repository folder:/backups --identity identity.txt --public-key <id=base64> --into /srv/restored ${source ?? 'orders'}`
@@ -220,7 +238,7 @@ async function offline(context: CommandContext, source: string | undefined, poin
       engineSettings: o.engineSetting ?? [],
       signal: stopping.signal,
       onProgress: (progress) =>
-        context.output.live ? context.output.progress(progressText(progress)) : context.output.progress(progress.phase),
+        context.output.live ? context.output.progress(formatProgress(progress)) : context.output.progress(progress.phase),
     })
     const lines = [
       `restored ${done.id}`,

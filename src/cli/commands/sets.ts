@@ -1,23 +1,23 @@
 /** Implements the commands for sets of sources that are backed up together: `backup-set`, `recover-site` and `sets`. */
 import type { Command } from 'commander'
-import { named } from '../../config/named.ts'
+import { getConfigEntry } from '../../config/named.ts'
 import type { BackupSetResult } from '../../contract/results.ts'
 import type { SetRecord } from '../../core/sets.ts'
-import { byOption, type CommandContext, DETACH, withServices } from '../context.ts'
-import { columns } from '../output.ts'
-import type { Action } from '../program.ts'
+import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
+import { formatColumns } from '../output.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 /** Registers the commands for recovery sets. */
-export function addSetCommands(program: Command, action: Action): void {
+export function addSetCommands(program: Command, action: ActionWrapper): void {
   program
     .command('backup-set <set>')
     .description('back up the sources of a set at one moment')
-    .option(...DETACH)
+    .option(...DETACH_OPTION)
     .action(
       action(async (context, set: string, { detach }: { detach: boolean }) => {
         const { workflowId, result } = await runWorkflow(context, 'backupSet', { set }, { detach })
-        context.output.result(result ?? { workflowId }, result ? doneLines(result) : [workflowId])
+        context.output.result(result ?? { workflowId }, result ? formatBackupSetResult(result) : [workflowId])
       }),
     )
   program
@@ -25,15 +25,15 @@ export function addSetCommands(program: Command, action: Action): void {
     .description('restore a whole set in place after a total loss (the newest complete one)')
     .option('--confirm <digest>', 'confirm the systems to restore; without it they are only shown')
     .addOption(byOption())
-    .option(...DETACH)
-    .action(action(recover))
+    .option(...DETACH_OPTION)
+    .action(action(runRecoverSite))
   program
     .command('sets [set]')
     .description('list recovery sets, newest first')
-    .action(action((context, set: string | undefined) => list(context, set)))
+    .action(action((context, set: string | undefined) => listRecoverySets(context, set)))
 }
 
-async function recover(
+async function runRecoverSite(
   context: CommandContext,
   set: string,
   recoverySet: string | undefined,
@@ -53,7 +53,7 @@ async function recover(
   context.output.result(result ?? { workflowId }, lines ?? [workflowId])
 }
 
-function doneLines({ id, members, warnings }: BackupSetResult): string[] {
+function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {
   return [
     id,
     ...members.map(({ source, id: point, problem }) => `  ${source}  ${point ?? `FAILED ${problem}`}`),
@@ -61,18 +61,18 @@ function doneLines({ id, members, warnings }: BackupSetResult): string[] {
   ]
 }
 
-async function list(context: CommandContext, set: string | undefined): Promise<void> {
+async function listRecoverySets(context: CommandContext, set: string | undefined): Promise<void> {
   await withServices(context, async (services, config) => {
-    if (set !== undefined) named('set', config.sets, set)
+    if (set !== undefined) getConfigEntry('set', config.sets, set)
     const repositories = Object.keys(config.repositories)
     const found = await Promise.all(repositories.map(async (name) => (await services.catalog(name)).listSets(set)))
     // Remove duplicates: a set record is stored in every repository that holds one of its recovery points.
     const records = [...new Map(found.flat().map((record) => [record.id, record])).values()].sort((a, b) => (a.id < b.id ? 1 : -1))
-    context.output.result(records, setLines(records))
+    context.output.result(records, formatSetTable(records))
   })
 }
 
-function setLines(records: SetRecord[]): string[] {
+function formatSetTable(records: SetRecord[]): string[] {
   if (records.length === 0) return ['no recovery sets']
   const rows = records.map(({ id, complete, members, checks }) => [
     id,
@@ -80,5 +80,5 @@ function setLines(records: SetRecord[]): string[] {
     checks.length === 0 ? '-' : checks.every(({ ok }) => ok) ? 'passed' : 'FAILED',
     members.map((member) => `${member.source} ${member.id ?? '-'}`).join(', '),
   ])
-  return columns([['set', 'state', 'checks', 'recovery points'], ...rows])
+  return formatColumns([['set', 'state', 'checks', 'recovery points'], ...rows])
 }

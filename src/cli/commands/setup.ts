@@ -1,34 +1,34 @@
 /** Implements the commands that lead from a configuration to a running worker: `doctor`, `apply`, `worker` and `dev`. */
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
-import { comingClockChanges } from '../../temporal/clock-change-spec.ts'
+import { listUpcomingClockChanges } from '../../temporal/clock-change-spec.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import { loadConfig } from '../../config/load.ts'
-import { rulesByDefault } from '../../config/retention-rules.ts'
-import { again, type CommandContext, withClient, portOf } from '../context.ts'
-import { outside, outsideLines } from '../doctor/bare.ts'
-import { AREAS, examine, report } from '../doctor/index.ts'
-import type { Action } from '../program.ts'
-import { addInit } from './init.ts'
+import { listDefaultRetentionRules } from '../../config/retention-rules.ts'
+import { collectRepeated, type CommandContext, withTemporalClient, parsePort } from '../context.ts'
+import { listRecoveryPrerequisites, formatRecoveryPrerequisites } from '../doctor/bare.ts'
+import { DOCTOR_AREAS, runDoctor, formatDoctorReport } from '../doctor/index.ts'
+import type { ActionWrapper } from '../program.ts'
+import { addInitCommand } from './init.ts'
 import { addRepositoryCommands } from './repository.ts'
-import { READ_ONLY } from './serve.ts'
+import { READ_ONLY_NOTICE } from './serve.ts'
 
 /** Registers `init`, `repository`, `doctor`, `apply`, `worker` and `dev`. */
-export function addSetupCommands(program: Command, action: Action): void {
-  addInit(program, action)
+export function addSetupCommands(program: Command, action: ActionWrapper): void {
+  addInitCommand(program, action)
   addRepositoryCommands(program, action)
 
   program
     .command('doctor')
     .description('check everything that the configuration names, and say what to do')
     .option('--bare', 'list only what you need to keep for a total loss, and what is missing', false)
-    .option('--only <area>', `check only ${AREAS.join(', ')}`, again)
+    .option('--only <area>', `check only ${DOCTOR_AREAS.join(', ')}`, collectRepeated)
     .action(
       action(async (context, o: { only?: string[]; bare: boolean }) => {
-        if (o.bare) return bare(context)
-        const findings = await examine(context, o.only)
-        context.output.result({ ok: findings.every(({ ok }) => ok), findings }, report(findings))
+        if (o.bare) return runDoctorBare(context)
+        const findings = await runDoctor(context, o.only)
+        context.output.result({ ok: findings.every(({ ok }) => ok), findings }, formatDoctorReport(findings))
         return findings.every(({ ok }) => ok) ? EXIT.ok : EXIT.degraded
       }),
     )
@@ -40,14 +40,14 @@ export function addSetupCommands(program: Command, action: Action): void {
     .option('--no-schedules', 'create the search attributes only, as after a total loss')
     .action(
       action((context, o: { dryRun: boolean; schedules: boolean }) =>
-        withClient(context, async (client, config) => {
+        withTemporalClient(context, async (client, config) => {
           const searchAttributes = await registerSearchAttributes(client, o)
           const changes = o.schedules ? await reconcileSchedules(client, config, o) : { create: [], update: [], delete: [], unchanged: [] }
           const schedules = (['create', 'update', 'delete', 'unchanged'] as const).flatMap((what) =>
             changes[what].map((id) => `${what.padEnd(9)} ${id}`),
           )
-          const byDefault = rulesByDefault(config)
-          const clocks = o.schedules ? comingClockChanges(config, Date.now()) : []
+          const byDefault = listDefaultRetentionRules(config)
+          const clocks = o.schedules ? listUpcomingClockChanges(config, Date.now()) : []
           context.output.result({ searchAttributes, ...changes, byDefault, clockChanges: clocks }, [
             ...searchAttributes.map((name) => `create    search attribute ${name}`),
             ...schedules,
@@ -74,17 +74,17 @@ export function addSetupCommands(program: Command, action: Action): void {
       }),
     )
 
-  addDev(program, action)
+  addDevCommand(program, action)
 }
 
-async function bare(context: CommandContext): Promise<number> {
+async function runDoctorBare(context: CommandContext): Promise<number> {
   const { config: file } = context.options
-  const found = await outside(await loadConfig(file), file)
-  context.output.result(found, outsideLines(found))
+  const found = await listRecoveryPrerequisites(await loadConfig(file), file)
+  context.output.result(found, formatRecoveryPrerequisites(found))
   return found.some(({ here }) => here === false) ? EXIT.degraded : EXIT.ok
 }
 
-function addDev(program: Command, action: Action): void {
+function addDevCommand(program: Command, action: ActionWrapper): void {
   program
     .command('dev')
     .description('run Temporal, a worker and the page, to try Holdfast')
@@ -92,7 +92,7 @@ function addDev(program: Command, action: Action): void {
     .option('--ui-port <port>', "use this port for the Temporal UI; Temporal's own + 1000 by default")
     .action(
       action(async (context, o: { dbFile?: string; uiPort?: string }) => {
-        const uiPort = o.uiPort === undefined ? undefined : portOf(o.uiPort, { next: 'holdfast dev --ui-port 8233' })
+        const uiPort = o.uiPort === undefined ? undefined : parsePort(o.uiPort, { next: 'holdfast dev --ui-port 8233' })
         await context.wiring.dev({
           configFile: context.options.config,
           ...(o.dbFile === undefined ? {} : { dbFile: o.dbFile }),
@@ -101,7 +101,7 @@ function addDev(program: Command, action: Action): void {
             context.output.result(place, [
               `Page:        ${place.pageUrl}`,
               `Temporal UI: ${place.uiUrl}`,
-              ...(place.canAct ? [] : [READ_ONLY]),
+              ...(place.canAct ? [] : [READ_ONLY_NOTICE]),
               `The worker is ready (${place.roles}). Ctrl-C stops everything`,
             ]),
         })

@@ -2,22 +2,22 @@
 import type { Command } from 'commander'
 import { loadConfig } from '../../config/load.ts'
 import { EXIT } from '../../core/errors.ts'
-import type { Action } from '../program.ts'
-import { statsOf } from '../../state/source-stats.ts'
-import { statsLines } from '../status-lines.ts'
-import { problemLines, surveyAll } from './points.ts'
+import type { ActionWrapper } from '../program.ts'
+import { computeSourceStats } from '../../state/source-stats.ts'
+import { formatSourceStats } from '../status-lines.ts'
+import { formatUntrustedRecords, loadPointListing } from './points.ts'
 
 /** Registers `stats`, which prints statistics and alerts for the recovery points of a source. */
-export function addStatsCommand(program: Command, action: Action): void {
+export function addStatsCommand(program: Command, action: ActionWrapper): void {
   program
     .command('stats <source>')
     .description('show number, size, age and verification of the recovery points')
     .action(
       action(async (context, source: string) => {
-        const { points, problems } = await surveyAll(context, source)
+        const { points, problems } = await loadPointListing(context, source)
         const { sources } = await loadConfig(context.options.config)
-        const stats = statsOf(points, sources[source])
-        context.output.result({ ...stats, problems }, [...statsLines(source, stats), ...problemLines(problems)])
+        const stats = computeSourceStats(points, sources[source])
+        context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
         return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok
       }),
     )

@@ -3,15 +3,22 @@ import type { Client } from '@temporalio/client'
 import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import { EXIT } from '../../core/errors.ts'
-import { progressIn, progressText } from '../../runs/progress.ts'
-import { createCollect } from '../../state/collect.ts'
-import type { Overview, RunSeen } from '../../state/overview.ts'
+import { readActivityProgress, formatProgress } from '../../runs/progress.ts'
+import { createOverviewCollector } from '../../state/collect.ts'
+import type { Overview, RunListing } from '../../state/overview.ts'
 import { type CommandContext, withServices } from '../context.ts'
-import type { Action } from '../program.ts'
-import { runStatus } from '../run-status.ts'
-import { copiesLines, fillLine, objectiveLines, statusLines, verdictLines, windowLines } from '../status-lines.ts'
+import type { ActionWrapper } from '../program.ts'
+import { showRunStatus } from '../run-status.ts'
+import {
+  formatReplicas,
+  formatRepositoryUsage,
+  formatObjectives,
+  formatSourceTable,
+  formatVerdict,
+  formatRecoveryWindows,
+} from '../status-lines.ts'
 
-interface Options {
+interface StatusCommandOptions {
   run?: string
   repoOnly: boolean
   window: boolean
@@ -21,7 +28,7 @@ interface Options {
 type Status = Overview & { slotWaits?: ReadonlyMap<string, string> }
 
 /** Registers `status`. */
-export function addStatusCommands(program: Command, action: Action): void {
+export function addStatusCommands(program: Command, action: ActionWrapper): void {
   program
     .command('status')
     .description('show the health of every source, and the runs in progress')
@@ -29,15 +36,19 @@ export function addStatusCommands(program: Command, action: Action): void {
     .option('--repo-only', 'skip Temporal; failed backups, schedules and workers are then not checked', false)
     .option('--window', 'show the recoverable window of physical sources, with its gaps', false)
     .action(
-      action(async (context, o: Options) => {
-        if (o.run !== undefined) return runStatus(context, o.run)
-        return showStatus(context, await withServices(context, (services, config) => collect(services, config, o)), o)
+      action(async (context, o: StatusCommandOptions) => {
+        if (o.run !== undefined) return showRunStatus(context, o.run)
+        return showStatus(context, await withServices(context, (services, config) => collectStatus(services, config, o)), o)
       }),
     )
 }
 
-async function collect(services: Parameters<typeof createCollect>[0]['services'], config: Config, o: Options): Promise<Status> {
-  if (o.repoOnly) return createCollect({ config, services })()
+async function collectStatus(
+  services: Parameters<typeof createOverviewCollector>[0]['services'],
+  config: Config,
+  o: StatusCommandOptions,
+): Promise<Status> {
+  if (o.repoOnly) return createOverviewCollector({ config, services })()
   const { createConnection, missingNamespace } = await import('../../temporal/connection.ts')
   const connection = createConnection(config.temporal)
   const client = async (): Promise<Client> => {
@@ -49,7 +60,7 @@ async function collect(services: Parameters<typeof createCollect>[0]['services']
     return connected
   }
   try {
-    const overview = await createCollect({ config, services, client })()
+    const overview = await createOverviewCollector({ config, services, client })()
     if (overview.temporal !== undefined) return overview
     return { ...overview, slotWaits: await findSlotWaits(await connection.connected(), overview.runs) }
   } finally {
@@ -57,41 +68,45 @@ async function collect(services: Parameters<typeof createCollect>[0]['services']
   }
 }
 
-async function findSlotWaits({ workflow }: Client, runs: readonly RunSeen[]): Promise<Map<string, string>> {
+async function findSlotWaits({ workflow }: Client, runs: readonly RunListing[]): Promise<Map<string, string>> {
   const waits = new Map<string, string>()
   for (const { workflowId } of runs.filter(({ endedAt }) => endedAt === undefined)) {
-    const waiting = progressIn(await workflow.getHandle(workflowId).describe()).find(({ behind }) => behind)
-    if (waiting) waits.set(workflowId, progressText(waiting))
+    const waiting = readActivityProgress(await workflow.getHandle(workflowId).describe()).find(({ behind }) => behind)
+    if (waiting) waits.set(workflowId, formatProgress(waiting))
   }
   return waits
 }
 
 /** Prints the overview as text or JSON, and returns the exit code. */
-export function showStatus({ output }: Pick<CommandContext, 'output'>, overview: Status, { window }: Pick<Options, 'window'>): number {
+export function showStatus(
+  { output }: Pick<CommandContext, 'output'>,
+  overview: Status,
+  { window }: Pick<StatusCommandOptions, 'window'>,
+): number {
   const { runs, failures: _, slotWaits, ...shown } = overview
   const sources = overview.sources.map(({ days: _, sizes: __, ...source }) => source)
   const repositories = overview.repositories.filter(({ warnBytes, capBytes }) => (warnBytes ?? capBytes) !== undefined)
   const running = runs.flatMap(({ workflowId, type, startedAt, endedAt }) =>
     endedAt ? [] : { workflowId, type, since: startedAt, waiting: slotWaits?.get(workflowId) },
   )
-  const windows = window ? sources.flatMap(windowLines) : []
+  const windows = window ? sources.flatMap(formatRecoveryWindows) : []
   output.result({ ...shown, sources, repositories, running }, [
-    ...statusLines(overview.sources),
-    ...sources.flatMap(objectiveLines),
-    ...sources.flatMap(copiesLines),
-    ...repositories.map(fillLine),
+    ...formatSourceTable(overview.sources),
+    ...sources.flatMap(formatObjectives),
+    ...sources.flatMap(formatReplicas),
+    ...repositories.map(formatRepositoryUsage),
     ...(window && windows.length === 0 ? ['no recoverable window: no source archives its WAL'] : windows),
     ...running.map(
       ({ type, workflowId, since, waiting }) => `running ${type} ${workflowId} since ${since}${waiting ? `: ${waiting}` : ''}`,
     ),
     '',
-    ...verdictLines(overview),
+    ...formatVerdict(overview),
   ])
-  return exitCodeOf(overview)
+  return getStatusExitCode(overview)
 }
 
 /** With --repo-only the verdict is at best `unknown`. The exit code then covers the checks that were asked for. */
-function exitCodeOf({ reasons, sources, temporal }: Overview): number {
+function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
   if (reasons.every(({ code }) => code === 'temporalNotChecked')) return EXIT.ok
   return temporal !== undefined || sources.some(({ isUnknown }) => isUnknown) ? EXIT.unreachable : EXIT.degraded
 }

@@ -2,29 +2,29 @@
 import type { Command } from 'commander'
 import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { byOption, type CommandContext, withClient } from '../context.ts'
-import type { Action } from '../program.ts'
-import { endOf } from '../run-workflow.ts'
+import { byOption, type CommandContext, withTemporalClient } from '../context.ts'
+import type { ActionWrapper } from '../program.ts'
+import { awaitRunResult } from '../run-workflow.ts'
 import { cancelRun, updateRun } from '../../runs/steer.ts'
 
-interface Options {
+interface UpdateCommandOptions {
   by: string
   reason: string
   plan?: string
   second?: string
 }
-type Input = (options: Options, step: string | undefined, view: () => Promise<RunView>) => Promise<object>
+type UpdateInputBuilder = (options: UpdateCommandOptions, step: string | undefined, view: () => Promise<RunView>) => Promise<object>
 
 /** Registers `follow`, `cancel` and the update commands. */
-export function addSteeringCommands(program: Command, action: Action): void {
+export function addRunCommands(program: Command, action: ActionWrapper): void {
   program
     .command('follow <run>')
     .description('watch a run until it ends; Ctrl-C does not stop the run')
     .action(
       action((context, run: string) =>
-        withClient(context, async (client) => {
-          const result = await endOf<AnyEnd>(context, client.workflow.getHandle(run))
-          context.output.result(result, endLines(run, result, context.lacking === true))
+        withTemporalClient(context, async (client) => {
+          const result = await awaitRunResult<CommonRunResult>(context, client.workflow.getHandle(run))
+          context.output.result(result, formatRunResult(run, result, context.lacking === true))
           return result?.ok === false ? EXIT.integrity : EXIT.ok
         }),
       ),
@@ -34,17 +34,17 @@ export function addSteeringCommands(program: Command, action: Action): void {
     .description('stop a run and undo its steps; for a failover use abort')
     .action(
       action((context, run: string) =>
-        withClient(context, async (client) => {
+        withTemporalClient(context, async (client) => {
           await cancelRun(client, run)
           context.output.result({ workflowId: run, cancelRequested: true }, [`${run} is stopping. To watch it: holdfast follow ${run}`])
         }),
       ),
     )
-  addUpdates(program, action)
+  addUpdateCommands(program, action)
 }
 
 /** Result fields that several workflow types share. */
-interface AnyEnd {
+interface CommonRunResult {
   id?: string
   /** Set by verifications only. */
   ok?: boolean
@@ -53,10 +53,10 @@ interface AnyEnd {
   guaranteesLost?: string[]
 }
 
-function endLines(run: string, end: AnyEnd | undefined, degraded: boolean): (string | undefined)[] {
-  const lacking = degraded || end?.ok === false
+function formatRunResult(run: string, end: CommonRunResult | undefined, degraded: boolean): (string | undefined)[] {
+  const needsAttention = degraded || end?.ok === false
   return [
-    `${run} has finished${lacking ? ', but something needs attention' : ''}`,
+    `${run} has finished${needsAttention ? ', but something needs attention' : ''}`,
     end?.id && `recovery point ${end.id}`,
     ...(end?.failures ?? []).map((failure) => `FAILED ${failure}`),
     ...(end?.warnings ?? []).map((warning) => `warning: ${warning}`),
@@ -64,8 +64,8 @@ function endLines(run: string, end: AnyEnd | undefined, degraded: boolean): (str
   ]
 }
 
-function addUpdates(program: Command, action: Action): void {
-  const add = (name: keyof typeof UPDATES, args = '', input: Input = async () => ({})) =>
+function addUpdateCommands(program: Command, action: ActionWrapper): void {
+  const add = (name: keyof typeof UPDATES, args = '', input: UpdateInputBuilder = async () => ({})) =>
     program
       .command(`${name.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)} <run>${args}`)
       .description(UPDATES[name].about)
@@ -73,9 +73,9 @@ function addUpdates(program: Command, action: Action): void {
       .addOption(byOption())
       .action(
         action((context: CommandContext, run: string, ...rest: unknown[]) =>
-          withClient(context, async (client) => {
+          withTemporalClient(context, async (client) => {
             const step = typeof rest[0] === 'string' ? rest[0] : undefined
-            const options = rest[step === undefined ? 0 : 1] as Options
+            const options = rest[step === undefined ? 0 : 1] as UpdateCommandOptions
             const body = await input(options, step, () => client.workflow.getHandle(run).query(viewQuery))
             const update = { actor: options.by, reason: options.reason, ...body }
             const answer = await updateRun(client, run, name, update)
@@ -83,13 +83,13 @@ function addUpdates(program: Command, action: Action): void {
           }),
         ),
       )
-  add('approve', '', planHash).option('--plan <hash>', 'approve only this plan; by default the one that is shown now')
+  add('approve', '', buildApprovalInput).option('--plan <hash>', 'approve only this plan; by default the one that is shown now')
   for (const name of ['reject', 'pause', 'resume', 'abort'] as const) add(name)
   for (const name of ['retryStep', 'skipStep'] as const) add(name, ' <step>', async (_, step) => ({ step }))
   add('attestFenced', '', async ({ second }) => ({ secondPerson: second })).requiredOption('--second <name>', 'name the second person')
 }
 
-const planHash: Input = async ({ plan }, _, view) => {
+const buildApprovalInput: UpdateInputBuilder = async ({ plan }, _, view) => {
   const hash = plan ?? (await view()).plan?.hash
   if (!hash) throw new HoldfastError('APPROVAL_REFUSED', 'Cannot approve this run: it has no plan', { next: 'holdfast status --run <run>' })
   return { planHash: hash }

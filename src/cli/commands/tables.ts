@@ -1,10 +1,10 @@
 /** restore --table and copy-back: bringing single tables back. */
 import type { Command } from 'commander'
 import { HoldfastError } from '../../core/errors.ts'
-import { shellWord } from '../../core/shell.ts'
-import { copiedLines, discardLine, outcomeLines } from '../../runs/outcome.ts'
-import { again, byOption, type CommandContext } from '../context.ts'
-import type { Action } from '../program.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { formatCopyBackResult, formatDiscardHint, formatWorkflowResult } from '../../runs/outcome.ts'
+import { collectRepeated, byOption, type CommandContext } from '../context.ts'
+import type { ActionWrapper } from '../program.ts'
 import { runWorkflow } from '../run-workflow.ts'
 
 interface TableOptions {
@@ -13,18 +13,18 @@ interface TableOptions {
   by: string
 }
 
-export function addCopyBackCommand(program: Command, action: Action): void {
+export function addCopyBackCommand(program: Command, action: ActionWrapper): void {
   program
     .command('copy-back <source> <instance>')
     .description('copy dropped tables or missing rows from a restored instance')
-    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', again)
+    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
     .option('--into <name>', 'create a table of this name with all rows; leave the live one alone')
     .option('--no-triggers', 'fire no triggers and check no foreign keys; needs a superuser')
     .addOption(byOption())
     .action(
       action(async (context, source: string, instance: string, { table, into, triggers, by }: TableOptions & { triggers: boolean }) => {
         const { result } = await runWorkflow(context, 'copyBack', { source, instance, tables: table, into, triggers, requestedBy: by })
-        context.output.result(result, outcomeLines('copyBack', result))
+        context.output.result(result, formatWorkflowResult('copyBack', result))
       }),
     )
 }
@@ -56,13 +56,13 @@ export async function restoreTables(
   const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
   const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time, timeline } }
   const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })
-  if (into === undefined || !restored?.tables?.length) return context.output.result(restored, outcomeLines(type, restored))
+  if (into === undefined || !restored?.tables?.length) return context.output.result(restored, formatWorkflowResult(type, restored))
   const place = { source, instance: restored.instance, host: restored.host }
   const { result } = await runWorkflow(context, 'copyBack', { ...place, tables, into, requestedBy }).catch((error: unknown) => {
-    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${shellWord(into)}\n${discardLine(place)}`)
+    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(place)}`)
     throw error
   })
   await runWorkflow(context, 'discardInstance', place)
-  const whole = result && { ...result, warnings: [...(restored.warnings ?? []), ...result.warnings] }
-  context.output.result(whole, whole ? copiedLines(whole) : [])
+  const combined = result && { ...result, warnings: [...(restored.warnings ?? []), ...result.warnings] }
+  context.output.result(combined, combined ? formatCopyBackResult(combined) : [])
 }

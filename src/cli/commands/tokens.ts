@@ -3,16 +3,16 @@ import type { Command } from 'commander'
 import { createToken, readTokens, revokeToken } from '../../access/tokens.ts'
 import { loadConfig } from '../../config/load.ts'
 import { ROLES, type Role } from '../../contract/vocabulary.ts'
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { type CommandContext, oneOf } from '../context.ts'
-import { columns } from '../output.ts'
-import type { Action } from '../program.ts'
+import { formatColumns } from '../output.ts'
+import type { ActionWrapper } from '../program.ts'
 
-const fileOf = async ({ options }: CommandContext): Promise<string> => (await loadConfig(options.config)).access.tokensFile
+const getTokensFile = async ({ options }: CommandContext): Promise<string> => (await loadConfig(options.config)).access.tokensFile
 
 /** Registers `token create`, `token list` and `token revoke`. */
-export function addTokenCommands(program: Command, action: Action): void {
+export function addTokenCommands(program: Command, action: ActionWrapper): void {
   const token = program.command('token').description('manage who may use the page and the API')
   token
     .command('create')
@@ -23,9 +23,9 @@ export function addTokenCommands(program: Command, action: Action): void {
     .option('--agent', 'create it for an agent: a person must confirm what deletes or overwrites')
     .action(
       action(async (context, { name, role, expires, agent }: { name: string; role: Role; expires?: string; agent?: true }) => {
-        const expiresAt = expires === undefined ? undefined : new Date(Date.now() + 1000 * seconds(expires)).toISOString()
-        const created = await createToken(await fileOf(context), {
-          name: nameOf(name),
+        const expiresAt = expires === undefined ? undefined : new Date(Date.now() + 1000 * parseDurationSeconds(expires)).toISOString()
+        const created = await createToken(await getTokensFile(context), {
+          name: validateTokenName(name),
           role,
           ...(expiresAt !== undefined && { expiresAt }),
           ...(agent && { agent }),
@@ -38,9 +38,12 @@ export function addTokenCommands(program: Command, action: Action): void {
     .description('list names and roles')
     .action(
       action(async (context) => {
-        const tokens = (await readTokens(await fileOf(context))).map(({ sha256: _, ...shown }) => shown)
+        const tokens = (await readTokens(await getTokensFile(context))).map(({ sha256: _, ...shown }) => shown)
         const rows = tokens.map(({ name, role, createdAt, expiresAt = 'never' }) => [name, role, createdAt, expiresAt])
-        context.output.result({ tokens }, rows.length === 0 ? ['no tokens'] : columns([['name', 'role', 'created', 'expires'], ...rows]))
+        context.output.result(
+          { tokens },
+          rows.length === 0 ? ['no tokens'] : formatColumns([['name', 'role', 'created', 'expires'], ...rows]),
+        )
       }),
     )
   token
@@ -48,14 +51,14 @@ export function addTokenCommands(program: Command, action: Action): void {
     .description('revoke a token at once')
     .action(
       action(async (context, name: string) => {
-        await revokeToken(await fileOf(context), name)
+        await revokeToken(await getTokensFile(context), name)
         context.output.result({ revoked: name }, [`revoked the token of ${name}`])
       }),
     )
 }
 
 /** The name appears in logs, records and notifications, so it must be one short line. */
-function nameOf(name: string): string {
+function validateTokenName(name: string): string {
   if (/^[\p{L}\p{N}][\p{L}\p{N} ._@-]{0,63}$/u.test(name)) return name
   throw new HoldfastError('INPUT_INVALID', `"${name}" cannot be the name of a token`, {
     object: name,

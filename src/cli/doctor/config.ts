@@ -1,70 +1,70 @@
 /** Checks the signing keys, encryption keys and secret references of the configuration. */
 import { stat } from 'node:fs/promises'
-import { publicKeyOfPem } from '../../catalog/signing.ts'
+import { derivePublicKey } from '../../catalog/signing.ts'
 import { readKeyFile } from '../../config/key-files.ts'
-import { recipientsOf } from '../../config/recipients.ts'
+import { listRecipients } from '../../config/recipients.ts'
 import type { Config } from '../../config/schema.ts'
-import { isLiteral, isOwnText, resolveSecret } from '../../config/secrets.ts'
-import { shellWord } from '../../core/shell.ts'
+import { isLiteralSecret, isVerbatimKey, resolveSecret } from '../../config/secrets.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { parseConnection } from '../../drivers/postgres-common/connect.ts'
-import { tryKeys } from '../../pipeline/try-keys.ts'
+import { checkAgeKeys } from '../../pipeline/try-keys.ts'
 import { run } from '../../process/run.ts'
-import { comingClockChanges } from '../../temporal/clock-change-spec.ts'
-import type { Findings } from './finding.ts'
+import { listUpcomingClockChanges } from '../../temporal/clock-change-spec.ts'
+import type { DoctorRecorder } from './finding.ts'
 
-export async function examineConfig(config: Config, findings: Findings): Promise<void> {
+export async function checkConfig(config: Config, findings: DoctorRecorder): Promise<void> {
   const { sources, repositories, failoverGroups, encryption, signing } = config
   const count = (what: object, name: string) => `${Object.keys(what).length} ${name}`
   const shape = [count(sources, 'sources'), count(repositories, 'repositories'), count(failoverGroups, 'failover groups')]
   findings.well('holdfast.yaml', 'shape', shape.join(', '))
-  for (const { schedule, said } of comingClockChanges(config, Date.now())) findings.well(schedule, 'clock change', said)
-  await findings.guard('signing', 'private key', () => examineSigning(signing, findings))
+  for (const { schedule, said } of listUpcomingClockChanges(config, Date.now())) findings.well(schedule, 'clock change', said)
+  await findings.guard('signing', 'private key', () => checkSigningKey(signing, findings))
   await findings.guard('encryption', 'recipients', async () => {
-    const recipients = recipientsOf(encryption)
-    await tryKeys(recipients)
+    const recipients = listRecipients(encryption)
+    await checkAgeKeys(recipients)
     findings.well('encryption', 'recipients', `a test message could be encrypted for all ${recipients.length}`)
   })
-  await findings.guard('encryption', 'identity', () => examineIdentity(encryption, findings))
+  await findings.guard('encryption', 'identity', () => checkIdentity(encryption, findings))
 }
 
-async function examineSigning({ keyId, privateKeyFile, publicKeys }: Config['signing'], findings: Findings): Promise<void> {
+async function checkSigningKey({ keyId, privateKeyFile, publicKeys }: Config['signing'], findings: DoctorRecorder): Promise<void> {
   if (!privateKeyFile) return findings.well('signing', 'private key', 'none on this machine: it can read backups, and not create any')
-  const fits = publicKeyOfPem(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) === publicKeys[keyId]
-  const detail = fits
+  const isMatch = derivePublicKey(await readKeyFile('signing key', privateKeyFile), { keyId, file: privateKeyFile }) === publicKeys[keyId]
+  const detail = isMatch
     ? `${privateKeyFile} is the key "${keyId}"`
     : `${privateKeyFile} is not the private key of "${keyId}" in signing.publicKeys`
-  findings.say(fits, 'signing', 'private key', detail, 'correct keyId, or give the new key an id and a public key of its own')
-  await examineMode(privateKeyFile, 'signing', findings)
+  findings.say(isMatch, 'signing', 'private key', detail, 'correct keyId, or give the new key an id and a public key of its own')
+  await checkFileMode(privateKeyFile, 'signing', findings)
 }
 
-async function examineIdentity(encryption: Config['encryption'], findings: Findings): Promise<void> {
+async function checkIdentity(encryption: Config['encryption'], findings: DoctorRecorder): Promise<void> {
   const { identityFile } = encryption
   if (!identityFile) return findings.well('encryption', 'identity', 'none on this machine: a worker that verifies or restores needs one')
   await readKeyFile('identity', identityFile)
-  const own = (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.split('\n').filter(Boolean)
-  const opens = own.some((recipient) => recipientsOf(encryption).includes(recipient))
-  if (opens) await tryKeys(recipientsOf(encryption), identityFile)
-  const detail = opens
+  const identityRecipients = (await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.split('\n').filter(Boolean)
+  const canDecrypt = identityRecipients.some((recipient) => listRecipients(encryption).includes(recipient))
+  if (canDecrypt) await checkAgeKeys(listRecipients(encryption), identityFile)
+  const detail = canDecrypt
     ? `${identityFile} can decrypt new backups`
     : `${identityFile} cannot decrypt new backups: its public key is not in encryption.recipients`
   findings.say(
-    opens,
+    canDecrypt,
     'encryption',
     'identity',
     detail,
-    `add its public key to encryption.recipients: age-keygen -y ${shellWord(identityFile)}`,
+    `add its public key to encryption.recipients: age-keygen -y ${quoteShellArg(identityFile)}`,
   )
-  await examineMode(identityFile, 'encryption', findings)
+  await checkFileMode(identityFile, 'encryption', findings)
 }
 
-async function examineMode(file: string, object: string, findings: Findings): Promise<void> {
+async function checkFileMode(file: string, object: string, findings: DoctorRecorder): Promise<void> {
   const { mode } = await stat(file)
-  const closed = (mode & 0o007) === 0
+  const isPrivate = (mode & 0o007) === 0
   findings.say(
-    closed,
+    isPrivate,
     object,
     'file mode',
-    closed ? `${file} cannot be read by other users` : `every user can read ${file}`,
+    isPrivate ? `${file} cannot be read by other users` : `every user can read ${file}`,
     `chmod 600 ${file}`,
   )
 }
@@ -77,10 +77,12 @@ const SECRET_FIELDS = [
 /** Fields whose value may embed a password. */
 const ADDRESS_FIELDS = ['connection', 'url']
 
-export async function examineSecrets(config: Config, findings: Findings): Promise<void> {
-  for (const { path, field, value } of stringsOf(config)) {
-    if (!isLiteral(value))
-      await findings.guard(path, 'reference', async () => findings.well(path, 'reference', `${await described(value)} has a value`))
+export async function checkSecrets(config: Config, findings: DoctorRecorder): Promise<void> {
+  for (const { path, field, value } of iterateStrings(config)) {
+    if (!isLiteralSecret(value))
+      await findings.guard(path, 'reference', async () =>
+        findings.well(path, 'reference', `${await resolveAndDescribe(value)} has a value`),
+      )
     else if (SECRET_FIELDS.includes(field) || (ADDRESS_FIELDS.includes(field) && hasPassword(value))) {
       findings.ill(
         path,
@@ -93,7 +95,7 @@ export async function examineSecrets(config: Config, findings: Findings): Promis
 }
 
 /** Checks that the secret references in a value resolve, and returns the references without their values. */
-async function described(reference: string): Promise<string> {
+async function resolveAndDescribe(reference: string): Promise<string> {
   await resolveSecret(reference)
   return [...reference.matchAll(/\$\{[^}]*\}/g)].map(([found]) => found).join(', ')
 }
@@ -107,10 +109,10 @@ function hasPassword(address: string): boolean {
   }
 }
 
-function* stringsOf(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
+function* iterateStrings(value: unknown, path: string[] = []): Generator<{ path: string; field: string; value: string }> {
   // For a list element, `field` is the name of the list.
   if (typeof value === 'string') yield { path: path.join('.'), field: path.findLast((key) => !/^\d+$/.test(key)) ?? '', value }
   else if (typeof value === 'object' && value !== null) {
-    for (const [key, inner] of Object.entries(value)) if (!isOwnText(key)) yield* stringsOf(inner, [...path, key])
+    for (const [key, inner] of Object.entries(value)) if (!isVerbatimKey(key)) yield* iterateStrings(inner, [...path, key])
   }
 }

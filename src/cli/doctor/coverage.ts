@@ -1,55 +1,56 @@
 /** Databases that no source backs up: somebody creates one next to those that have backups, and takes it for safe. */
 import { type Config, isCluster, isPostgres } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import { type ConnectionWords, parseConnection, withClient } from '../../drivers/postgres-common/connect.ts'
-import { isEmpty } from '../init/look-at-server.ts'
-import type { Findings } from './finding.ts'
+import { type ConnectionParams, parseConnection, withClient } from '../../drivers/postgres-common/connect.ts'
+import { isPostgresDatabaseEmpty } from '../init/look-at-server.ts'
+import type { DoctorRecorder } from './finding.ts'
 
-interface Seen {
+interface SourceCoverage {
   source: string
-  words: ConnectionWords
+  words: ConnectionParams
   /** The system identifier, which is the same for every address of a server and for its standbys. */
   server: string
   databases: string[]
   covered: string[]
 }
 
-const DATABASES = `select system_identifier::text as server, current_database()::text as own,
+const DATABASES_QUERY = `select system_identifier::text as server, current_database()::text as own,
   array(select datname::text from pg_database where datallowconn and not datistemplate and datconnlimit <> -2 order by 1) as databases
   from pg_control_system()`
 
 /**
  * Reports databases that no source backs up. A user who creates a database on a server with backups may wrongly assume that it is covered.
  */
-export async function examineCoverage({ sources, failoverGroups }: Config, findings: Findings): Promise<void> {
-  const seen: Seen[] = []
+export async function checkDatabaseCoverage({ sources, failoverGroups }: Config, findings: DoctorRecorder): Promise<void> {
+  const coverages: SourceCoverage[] = []
   for (const [name, source] of Object.entries(sources)) {
     // The connection check has already reported an unreachable server.
-    const isSilent = findings.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
-    if (!isPostgres(source) || isSilent) continue
+    const isUnreachable = findings.all.some(({ object, name: check, ok }) => object === name && check === 'connection' && !ok)
+    if (!isPostgres(source) || isUnreachable) continue
     // A failover group has no fixed server, and its physical source covers all databases.
     if (Object.entries(failoverGroups).some(([group, { source: of }]) => group === source.group || of === name)) continue
     await findings.guard(name, 'other databases', async () => {
       const connection = await resolveSecret(source.connection)
       const { rows } = await withClient(connection, {}, (client) =>
-        client.query<Pick<Seen, 'server' | 'databases'> & { own: string }>(DATABASES),
+        client.query<Pick<SourceCoverage, 'server' | 'databases'> & { own: string }>(DATABASES_QUERY),
       )
       for (const { server, own, databases } of rows) {
         const covered = isCluster(source) ? databases : [own, ...(source.ignoreDatabases ?? [])]
-        seen.push({ source: name, words: parseConnection(connection), server, databases, covered })
+        coverages.push({ source: name, words: parseConnection(connection), server, databases, covered })
       }
     })
   }
-  for (const together of Map.groupBy(seen, ({ server }) => server).values()) {
-    const [{ source, words, databases }] = together as [Seen]
-    let left = databases.filter((name) => !together.some(({ covered }) => covered.includes(name)))
-    if (left.includes('postgres') && (await isEmpty(words))) left = left.filter((name) => name !== 'postgres')
+  for (const sameServer of Map.groupBy(coverages, ({ server }) => server).values()) {
+    const [{ source, words, databases }] = sameServer as [SourceCoverage]
+    let uncovered = databases.filter((name) => !sameServer.some(({ covered }) => covered.includes(name)))
+    if (uncovered.includes('postgres') && (await isPostgresDatabaseEmpty(words)))
+      uncovered = uncovered.filter((name) => name !== 'postgres')
     findings.say(
-      left.length === 0,
+      uncovered.length === 0,
       source,
       'other databases',
-      left.length === 0 ? 'each database of its server has a source, or is ignored' : `no source backs up ${left.join(', ')}`,
-      `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(left)}`,
+      uncovered.length === 0 ? 'each database of its server has a source, or is ignored' : `no source backs up ${uncovered.join(', ')}`,
+      `add a source for each, or add to ${source}: ignoreDatabases: ${JSON.stringify(uncovered)}`,
     )
   }
 }

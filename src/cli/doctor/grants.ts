@@ -3,9 +3,9 @@
  * privileges for `pg_rewind` are in src/failover/database/grants.ts.
  */
 import type { Client } from '../../drivers/postgres-common/connect.ts'
-import { rewindGrants } from '../../failover/database/grants.ts'
+import { listMissingRewindGrants } from '../../failover/database/grants.ts'
 
-interface Role {
+interface DatabaseRole {
   /** The role name as a quoted identifier. */
   name: string
   superuser: boolean
@@ -16,7 +16,7 @@ interface Role {
 
 /** Returns the missing grants for backups: read access to all data and, for physical backups, restore points and WAL switches. */
 export async function backupGrants(client: Client, { physical, barrier }: { physical: boolean; barrier: boolean }): Promise<string[]> {
-  const role = await roleOf(client)
+  const role = await readCurrentRole(client)
   if (role.superuser) return []
   return [
     ...(await readGrants(client, role)),
@@ -38,7 +38,7 @@ export async function backupGrants(client: Client, { physical, barrier }: { phys
  * the current role.
  */
 export async function verifyGrants(client: Client): Promise<string[]> {
-  const role = await roleOf(client)
+  const role = await readCurrentRole(client)
   if (role.superuser) return []
   const { rows } = await client.query<{ schema: string }>(
     `select quote_ident(n.nspname) as schema from pg_extension e join pg_namespace n on n.oid = e.extnamespace where extname = 'amcheck'`,
@@ -54,7 +54,7 @@ export async function verifyGrants(client: Client): Promise<string[]> {
 
 /** Returns the grants that `database.user` of a failover group lacks to fence, promote and rejoin a site. */
 export async function fenceGrants(client: Client, { canary }: { canary: boolean }): Promise<string[]> {
-  const role = await roleOf(client)
+  const role = await readCurrentRole(client)
   if (role.superuser) return []
   return [
     ...(role.replication ? [] : [`alter role ${role.name} replication;`]),
@@ -75,20 +75,20 @@ export async function replicationGrants(client: Client, replicationUser: string)
     [replicationUser],
   )
   if (!rows[0]) return [`create role ${name} login replication;`]
-  return [...(rows[0].ready ? [] : [`alter role ${name} login replication;`]), ...(await rewindGrants(client, replicationUser))]
+  return [...(rows[0].ready ? [] : [`alter role ${name} login replication;`]), ...(await listMissingRewindGrants(client, replicationUser))]
 }
 
-async function roleOf(client: Client): Promise<Role> {
-  const { rows } = await client.query<Role>(
+async function readCurrentRole(client: Client): Promise<DatabaseRole> {
+  const { rows } = await client.query<DatabaseRole>(
     `select quote_ident(rolname) as name, rolsuper as superuser, rolreplication as replication, current_setting('server_version_num')::int as version
      from pg_roles where rolname = current_user`,
   )
-  return rows[0] as Role
+  return rows[0] as DatabaseRole
 }
 
-const grantExecute = (name: string, role: Role) => `grant execute on function ${name} to ${role.name};`
+const grantExecute = (name: string, role: DatabaseRole) => `grant execute on function ${name} to ${role.name};`
 
-async function functionGrants(client: Client, role: Role, names: string[], schema = 'pg_catalog'): Promise<string[]> {
+async function functionGrants(client: Client, role: DatabaseRole, names: string[], schema = 'pg_catalog'): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     `select name from unnest($1::text[]) as name where not coalesce(has_function_privilege(to_regprocedure(name), 'execute'), true)`,
     [names.map((name) => `${schema}.${name}`)],
@@ -97,20 +97,20 @@ async function functionGrants(client: Client, role: Role, names: string[], schem
 }
 
 /** Returns a grant of a predefined role if it is missing. Servers older than `since` lack that role and require a superuser instead. */
-async function memberGrants(client: Client, role: Role, of: string, since: number): Promise<string[]> {
+async function memberGrants(client: Client, role: DatabaseRole, predefinedRole: string, since: number): Promise<string[]> {
   if (role.version < since) return []
-  const { rows } = await client.query<{ member: boolean }>(`select pg_has_role($1::name, 'usage') as member`, [of])
-  return rows[0]?.member ? [] : [`grant ${of} to ${role.name};`]
+  const { rows } = await client.query<{ member: boolean }>(`select pg_has_role($1::name, 'usage') as member`, [predefinedRole])
+  return rows[0]?.member ? [] : [`grant ${predefinedRole} to ${role.name};`]
 }
 
-const OWN_RELATIONS = `from pg_class c join pg_namespace n on n.oid = c.relnamespace
+const USER_RELATIONS = `from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where n.nspname not in ('pg_catalog', 'information_schema') and n.nspname !~ '^pg_(toast|temp)'
     and not exists (select from pg_depend d where d.classid = 'pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')`
 
-async function readGrants(client: Client, role: Role): Promise<string[]> {
+async function readGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   const { rows } = await client.query<{ unreadable: string; hidden: string }>(
     `select count(*) filter (where not (has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select'))) as unreadable,
-       count(*) filter (where row_security_active(c.oid)) as hidden ${OWN_RELATIONS} and c.relkind in ('r', 'p', 'm', 'S')`,
+       count(*) filter (where row_security_active(c.oid)) as hidden ${USER_RELATIONS} and c.relkind in ('r', 'p', 'm', 'S')`,
   )
   const { unreadable = '0', hidden = '0' } = rows[0] ?? {}
   return [
@@ -126,15 +126,15 @@ async function readGrants(client: Client, role: Role): Promise<string[]> {
 }
 
 /** The SHARE lock that briefly blocks writers requires a write privilege on each table. */
-async function lockGrants(client: Client, role: Role): Promise<string[]> {
+async function lockGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   const { rows } = await client.query<{ schema: string }>(
-    `select distinct quote_ident(n.nspname) as schema ${OWN_RELATIONS} and c.relkind in ('r', 'p') and c.relpersistence = 'p'
+    `select distinct quote_ident(n.nspname) as schema ${USER_RELATIONS} and c.relkind in ('r', 'p') and c.relpersistence = 'p'
        and not (has_table_privilege(c.oid, 'update') or has_table_privilege(c.oid, 'delete') or has_table_privilege(c.oid, 'truncate')) order by 1`,
   )
   return rows.map(({ schema }) => `grant update on all tables in schema ${schema} to ${role.name};`)
 }
 
-async function canaryGrants(client: Client, role: Role): Promise<string[]> {
+async function canaryGrants(client: Client, role: DatabaseRole): Promise<string[]> {
   // Query the catalog directly, because `to_regclass` raises an error if the role may not use the schema.
   const { rows } = await client.query<{ database: string; there: boolean; may: boolean }>(
     `select quote_ident(current_database()) as database, c.oid is not null as there,
@@ -142,9 +142,9 @@ async function canaryGrants(client: Client, role: Role): Promise<string[]> {
          else has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') and has_table_privilege(c.oid, 'insert') end as may
      from (select 1) as one left join pg_namespace n on n.nspname = 'holdfast' left join pg_class c on c.relnamespace = n.oid and c.relname = 'canary'`,
   )
-  const { database = '', there = false, may = true } = rows[0] ?? {}
-  if (may) return []
-  return there
+  const { database = '', there: tableExists = false, may: isAllowed = true } = rows[0] ?? {}
+  if (isAllowed) return []
+  return tableExists
     ? [`grant usage on schema holdfast to ${role.name};`, `grant select, insert on holdfast.canary to ${role.name};`]
     : [`grant create on database ${database} to ${role.name};`]
 }

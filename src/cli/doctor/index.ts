@@ -3,26 +3,26 @@ import { loadConfig } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { CommandContext, OpenedServices } from '../context.ts'
-import { examineConfig, examineSecrets } from './config.ts'
-import { AREAS, type Area, collect, type DoctorFinding, type Findings } from './finding.ts'
-import { examineRepositories } from './repositories.ts'
-import { examineServers } from './servers.ts'
-import { examineSources } from './sources.ts'
-import { examineTemporal } from './temporal.ts'
-import { examineTools } from './tools.ts'
+import { checkConfig, checkSecrets } from './config.ts'
+import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './finding.ts'
+import { checkRepositories } from './repositories.ts'
+import { checkServers } from './servers.ts'
+import { checkSources } from './sources.ts'
+import { checkTemporal } from './temporal.ts'
+import { checkTools } from './tools.ts'
 
-export { AREAS, report } from './finding.ts'
+export { DOCTOR_AREAS, formatDoctorReport } from './finding.ts'
 
-type Examine = (config: Config, findings: Findings, services: OpenedServices) => Promise<void>
+type AreaCheck = (config: Config, findings: DoctorRecorder, services: OpenedServices) => Promise<void>
 
-const EXAMINE: Record<Area, Examine> = {
-  config: examineConfig,
-  secrets: examineSecrets,
-  tools: examineTools,
-  repositories: examineRepositories,
-  temporal: examineTemporal,
-  sources: examineSources,
-  servers: examineServers,
+const AREA_CHECKS: Record<DoctorArea, AreaCheck> = {
+  config: checkConfig,
+  secrets: checkSecrets,
+  tools: checkTools,
+  repositories: checkRepositories,
+  temporal: checkTemporal,
+  sources: checkSources,
+  servers: checkServers,
 }
 
 /**
@@ -31,21 +31,21 @@ const EXAMINE: Record<Area, Examine> = {
  * @throws INPUT_INVALID if an area is unknown.
  * @throws CONFIG_INVALID if the configuration cannot be loaded.
  */
-export async function examine({ options, wiring }: CommandContext, only: readonly string[] = AREAS): Promise<DoctorFinding[]> {
-  const unknown = only.find((area) => !AREAS.includes(area as Area))
+export async function runDoctor({ options, wiring }: CommandContext, only: readonly string[] = DOCTOR_AREAS): Promise<DoctorCheck[]> {
+  const unknown = only.find((area) => !DOCTOR_AREAS.includes(area as DoctorArea))
   if (unknown)
     throw new HoldfastError('INPUT_INVALID', `holdfast doctor has no area "${unknown}"`, {
       object: unknown,
-      next: `choose from ${AREAS.join(', ')}`,
+      next: `choose from ${DOCTOR_AREAS.join(', ')}`,
     })
   const config = await loadConfig(options.config)
   const services = await wiring.openServices(config)
   try {
-    const areas = AREAS.filter((area) => only.includes(area))
+    const areas = DOCTOR_AREAS.filter((area) => only.includes(area))
     const examined = await Promise.all(
       areas.map(async (area) => {
-        const findings = collect(area)
-        await findings.guard(area, 'examination', () => EXAMINE[area](config, findings, services))
+        const findings = createDoctorRecorder(area)
+        await findings.guard(area, 'examination', () => AREA_CHECKS[area](config, findings, services))
         return findings.all
       }),
     )

@@ -1,13 +1,13 @@
 /** Programs that the configuration itself names: those of the user, whose versions Holdfast does not know how to ask for. */
 import type { Config } from '../../config/schema.ts'
 
-interface OwnProgram {
+interface UserProgram {
   program: string
   /** The configuration key that names the program. */
   where: string
 }
 
-const COMMANDS = new Set([
+const COMMAND_KEYS = new Set([
   ...['start', 'stop', 'mask', 'unmask', 'isolate', 'readBack', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
   ...['capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy', 'openCheck'],
 ])
@@ -16,16 +16,16 @@ const COMMANDS = new Set([
  * Returns the program of each user-defined command in the configuration. Skips programs that contain a placeholder, and entries under
  * `checks`.
  */
-export function ownPrograms(config: Config): OwnProgram[] {
-  return named(config, []).filter(({ program }) => !program.includes('{'))
+export function listUserPrograms(config: Config): UserProgram[] {
+  return findUserPrograms(config, []).filter(({ program }) => !program.includes('{'))
 }
 
-function named(value: unknown, at: string[]): OwnProgram[] {
+function findUserPrograms(value: unknown, at: string[]): UserProgram[] {
   const where = at.join('.')
-  const [key = '', above] = at.toReversed()
-  if (typeof value === 'string') return above === 'programs' ? [{ program: value, where }] : []
+  const [key = '', parentKey] = at.toReversed()
+  if (typeof value === 'string') return parentKey === 'programs' ? [{ program: value, where }] : []
   if (typeof value !== 'object' || value === null || key === 'checks') return []
-  const [program]: unknown[] = Array.isArray(value) && COMMANDS.has(key) ? value : []
+  const [program]: unknown[] = Array.isArray(value) && COMMAND_KEYS.has(key) ? value : []
   if (typeof program === 'string') return [{ program, where }]
-  return Object.entries(value).flatMap(([inner, of]) => named(of, [...at, inner]))
+  return Object.entries(value).flatMap(([inner, of]) => findUserPrograms(of, [...at, inner]))
 }

@@ -3,22 +3,22 @@ import type { Config, RepositoryConfig } from '../../config/schema.ts'
 import { openStore } from '../../storage/open.ts'
 import { probeStore } from '../../storage/probe.ts'
 import type { Store } from '../../storage/store.ts'
-import type { Findings } from './finding.ts'
-import { tlsOfUrl } from './tls.ts'
+import type { DoctorRecorder } from './finding.ts'
+import { checkUrlTls } from './tls.ts'
 
 /** The user is waiting. Two attempts are enough to distinguish an outage from a transient error. */
-const TRIES = { attempts: 2, firstPauseMs: 500 }
+const RETRY_POLICY = { attempts: 2, firstPauseMs: 500 }
 
-export async function examineRepositories({ repositories }: Config, findings: Findings): Promise<void> {
+export async function checkRepositories({ repositories }: Config, findings: DoctorRecorder): Promise<void> {
   for (const [name, repository] of Object.entries(repositories)) {
     if (repository.type === 's3' && repository.endpoint) {
-      const { detail, next } = tlsOfUrl(repository.endpoint)
+      const { detail, next } = checkUrlTls(repository.endpoint)
       findings.say(!next, name, 'TLS', detail, next ?? '')
     }
     await findings.guard(name, 'reachable', async () => {
-      const store = await openStore(name, withoutEmulation(repository), TRIES)
+      const store = await openStore(name, withoutEmulation(repository), RETRY_POLICY)
       try {
-        await examineStore(name, store, findings)
+        await checkStore(name, store, findings)
       } finally {
         store.close()
       }
@@ -31,7 +31,7 @@ function withoutEmulation(repository: RepositoryConfig): RepositoryConfig {
   return repository.type === 's3' && repository.conditionalWrites === 'auto' ? { ...repository, conditionalWrites: 'native' } : repository
 }
 
-async function examineStore(name: string, store: Store, findings: Findings): Promise<void> {
+async function checkStore(name: string, store: Store, findings: DoctorRecorder): Promise<void> {
   // Fail early if listing fails. Otherwise every probe would report the same error.
   for await (const _ of store.list('holdfast/v1/')) break
   findings.well(name, 'reachable', store.name)
@@ -42,7 +42,7 @@ async function examineStore(name: string, store: Store, findings: Findings): Pro
   })
 }
 
-async function reportProbes(name: string, store: Store, findings: Findings): Promise<void> {
+async function reportProbes(name: string, store: Store, findings: DoctorRecorder): Promise<void> {
   for (const { name: probe, ok, detail, next } of await probeStore(store)) {
     findings.say(ok, name, probe.replace(/^store: /, ''), detail, next ?? 'check the repository')
   }

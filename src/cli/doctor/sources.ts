@@ -1,16 +1,16 @@
 /** Checks the sources and their PostgreSQL servers. */
 import { access, constants } from 'node:fs/promises'
-import { ownersOf } from '../../config/logs.ts'
+import { listArchiveOwners } from '../../config/logs.ts'
 import type { Config } from '../../config/schema.ts'
 import type { OpenedServices } from '../context.ts'
-import type { Findings } from './finding.ts'
+import type { DoctorRecorder } from './finding.ts'
 
 const PREFLIGHT_MS = 120_000
 
 /** Runs the preflight checks of each source, which detect problems that would fail or degrade its next backup. */
-export async function examineSources(config: Config, findings: Findings, services: OpenedServices): Promise<void> {
+export async function checkSources(config: Config, findings: DoctorRecorder, services: OpenedServices): Promise<void> {
   const { sources } = config
-  examineLogs(config, findings)
+  checkArchiveOwners(config, findings)
   for (const [name, source] of Object.entries(sources)) {
     if (source.driver === 'postgres-physical' && !(await isReadable(source.pgbackrestConfig))) {
       const detail = `${source.pgbackrestConfig} is not on this machine, so the host was not checked`
@@ -37,10 +37,10 @@ export async function examineSources(config: Config, findings: Findings, service
  * Reports archives with a `keep` setting that no source uses. Configuration validation allows them, because a host that only archives WAL
  * needs no sources.
  */
-function examineLogs(config: Config, findings: Findings): void {
+function checkArchiveOwners(config: Config, findings: DoctorRecorder): void {
   for (const [name, { keep }] of Object.entries(config.archives)) {
     if (keep === undefined) continue
-    const owners = ownersOf(config, name)
+    const owners = listArchiveOwners(config, name)
     findings.say(
       owners.length > 0,
       `archives.${name}`,

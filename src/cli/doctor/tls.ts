@@ -1,7 +1,7 @@
 /** Decides whether a connection that leaves this machine is encrypted and authenticates the server. Performs no I/O. */
 
 /** Returns true for Unix sockets and loopback addresses. */
-export function staysHere(host: string): boolean {
+export function isLocalHost(host: string): boolean {
   return host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
 }
 
@@ -12,8 +12,8 @@ export interface TlsVerdict {
 }
 
 /** Checks a PostgreSQL connection. `encrypted` is the value that `pg_stat_ssl` reports for the session. */
-export function tlsOfPostgres({ host, sslmode, encrypted }: { host: string; sslmode: string; encrypted: boolean }): TlsVerdict {
-  if (staysHere(host)) return { detail: `${host || 'a local socket'} stays on this machine` }
+export function checkPostgresTls({ host, sslmode, encrypted }: { host: string; sslmode: string; encrypted: boolean }): TlsVerdict {
+  if (isLocalHost(host)) return { detail: `${host || 'a local socket'} stays on this machine` }
   if (!encrypted)
     return {
       detail: `the session with ${host} is not encrypted (sslmode=${sslmode})`,
@@ -25,17 +25,17 @@ export function tlsOfPostgres({ host, sslmode, encrypted }: { host: string; sslm
 }
 
 /** Checks an HTTP or HTTPS endpoint. */
-export function tlsOfUrl(url: string): TlsVerdict {
+export function checkUrlTls(url: string): TlsVerdict {
   const { protocol, hostname } = new URL(url)
   if (protocol === 'https:') return { detail: `${url} is encrypted` }
-  if (staysHere(hostname.replace(/^\[|\]$/g, ''))) return { detail: `${url} stays on this machine` }
+  if (isLocalHost(hostname.replace(/^\[|\]$/g, ''))) return { detail: `${url} stays on this machine` }
   return { detail: `${url} is not encrypted`, next: 'use its https address; set caFile if its certificate is not from a public authority' }
 }
 
-export function tlsOfTemporal(address: string, tls: boolean): TlsVerdict {
+export function checkTemporalTls(address: string, tls: boolean): TlsVerdict {
   if (tls) return { detail: `${address} is encrypted` }
   const host = address.replace(/:\d+$/, '').replace(/^\[|\]$/g, '')
-  if (staysHere(host)) return { detail: `${address} stays on this machine` }
+  if (isLocalHost(host)) return { detail: `${address} stays on this machine` }
   return {
     detail: `${address} is not encrypted`,
     next: 'switch on TLS in the Temporal environment profile: TEMPORAL_TLS=true, or TEMPORAL_CONFIG_FILE',

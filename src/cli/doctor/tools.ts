@@ -3,7 +3,7 @@ import { join } from 'node:path'
 import { type Config, isPostgres } from '../../config/schema.ts'
 import { checkProgramVersion } from '../../drivers/redis/versions.ts'
 import { run } from '../../process/run.ts'
-import type { Findings } from './finding.ts'
+import type { DoctorRecorder } from './finding.ts'
 
 interface Tool {
   program: string
@@ -11,10 +11,10 @@ interface Tool {
   why: string
 }
 
-export async function examineTools(config: Config, findings: Findings): Promise<void> {
+export async function checkTools(config: Config, findings: DoctorRecorder): Promise<void> {
   const rdbCheckers = Object.values(config.sources).flatMap((source) => (source.driver === 'redis' ? [source.programs.checkRdb] : []))
   await Promise.all(
-    toolsOf(config).map(({ program, args, why }) =>
+    listRequiredTools(config).map(({ program, args, why }) =>
       findings.guard(program, 'version', async () => {
         if (rdbCheckers.includes(program)) {
           const [version = 'installed'] = Object.values(await checkProgramVersion(program, AbortSignal.timeout(30_000)))
@@ -38,7 +38,7 @@ const LOGICAL = ['pg_dump', 'pg_dumpall', 'pg_restore', 'psql', 'initdb', 'vacuu
  * @param postgres - The directory of the PostgreSQL programs for sources and sites without `binDir`. If omitted, those programs are
  *   skipped, because their version depends on the server.
  */
-export function toolsOf({ repositories, sources, failoverGroups, applications }: Config, postgres?: string): Tool[] {
+export function listRequiredTools({ repositories, sources, failoverGroups, applications }: Config, postgres?: string): Tool[] {
   const version = (program: string, why: string, args = ['--version']): Tool => ({ program, args, why })
   const all = Object.values(sources)
   const groups = Object.values(failoverGroups)

@@ -2,18 +2,18 @@
 import { mkdir, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../catalog/signing.ts'
-import { DEFAULT_FILE } from '../../config/load.ts'
+import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { shellWord } from '../../core/shell.ts'
-import { tryKeys } from '../../pipeline/try-keys.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { checkAgeKeys } from '../../pipeline/try-keys.ts'
 import { run } from '../../process/run.ts'
-import type { FoundServer } from './look-at-server.ts'
-import { EXAMPLE_SOURCE, nameSources, quotedPassword, sourcesYaml } from './sources.ts'
-import { configTemplate } from './template.ts'
+import type { DiscoveredServer } from './look-at-server.ts'
+import { EXAMPLE_SOURCE, nameSources, escapePassword, renderSourcesYaml } from './sources.ts'
+import { renderConfigTemplate } from './template.ts'
 import { repositorySchema } from '../../config/schema/repositories.ts'
 import { initRepository } from '../../storage/init-repository.ts'
 
-export interface Initialised {
+export interface InitResult {
   config: string
   /** The folder of the repository. If it already had an ID, that ID is kept. */
   repository: string
@@ -30,13 +30,13 @@ export interface Initialised {
   next: string[]
 }
 
-export interface Wanted {
+export interface InitPathOptions {
   config: string
   /** The directory for the keys. Defaults to `keys` next to the configuration file. */
   keys?: string | undefined
 }
 
-interface Files {
+interface InitPaths {
   config: string
   keys: string
   identityFile: string
@@ -49,17 +49,17 @@ interface Files {
  *
  * @throws INPUT_INVALID if any of the files exists.
  */
-export async function planFiles(wanted: Wanted): Promise<Files> {
-  const config = resolve(wanted.config)
-  const keys = resolve(wanted.keys ?? join(dirname(config), 'keys'))
+export async function planInitPaths(options: InitPathOptions): Promise<InitPaths> {
+  const config = resolve(options.config)
+  const keys = resolve(options.keys ?? join(dirname(config), 'keys'))
   const [identityFile, signingKeyFile, passwordFile] = ['identity.txt', 'signing.pem', 'postgres-password'].map((name) => join(keys, name))
-  const files = { config, keys, identityFile, signingKeyFile, passwordFile } as Files
+  const files = { config, keys, identityFile, signingKeyFile, passwordFile } as InitPaths
   for (const file of [config, files.identityFile, files.signingKeyFile, files.passwordFile]) await requireAbsent(file)
   return files
 }
 
 /** Creates the keys, a folder repository and the configuration. If `server` is given, adds a source for each of its selected databases. */
-export async function initialise(files: Files, server?: FoundServer): Promise<Initialised> {
+export async function createInstallation(files: InitPaths, server?: DiscoveredServer): Promise<InitResult> {
   const { config, keys, identityFile, signingKeyFile, passwordFile } = files
   const identity = (await run({ program: 'age-keygen', args: [] })).stdout
   const recipient = /public key: (age1\w+)/.exec(identity)?.[1]
@@ -72,21 +72,21 @@ export async function initialise(files: Files, server?: FoundServer): Promise<In
   const repository = join(dirname(config), 'repository')
   await mkdir(repository, { recursive: true, mode: 0o700 })
   await mkdir(keys, { recursive: true, mode: 0o700 })
-  await writeNew(identityFile, identity, 0o600)
-  await tryKeys([recipient], identityFile).catch(async (error: unknown) => {
+  await writeNewFile(identityFile, identity, 0o600)
+  await checkAgeKeys([recipient], identityFile).catch(async (error: unknown) => {
     await rm(identityFile)
     throw error
   })
-  await writeNew(signingKeyFile, privateKeyPem, 0o600)
+  await writeNewFile(signingKeyFile, privateKeyPem, 0o600)
   const password = server?.words['password']
-  if (password !== undefined) await writeNew(passwordFile, quotedPassword(password), 0o600)
+  if (password !== undefined) await writeNewFile(passwordFile, escapePassword(password), 0o600)
   const repositoryId = await initRepository(repositorySchema.parse({ type: 'folder', path: repository }))
-  const template = configTemplate({
+  const template = renderConfigTemplate({
     ...{ folder: dirname(config), file: basename(config), recipient, identityFile, signingKeyFile, publicKey, keyId },
     repositoryId,
-    sources: server ? sourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
+    sources: server ? renderSourcesYaml(server, databases, passwordFile) : EXAMPLE_SOURCE,
   })
-  await writeNew(config, template, 0o644)
+  await writeNewFile(config, template, 0o644)
   return {
     ...{ config, repository, repositoryId, identityFile, signingKeyFile, recipient, publicKey },
     ...(password !== undefined && { passwordFile }),
@@ -102,23 +102,23 @@ export async function initialise(files: Files, server?: FoundServer): Promise<In
 }
 
 function nextSteps(config: string, source: string | undefined): string[] {
-  const given = resolve(DEFAULT_FILE) === config ? '' : ` --config ${shellWord(config)}`
+  const configFlag = resolve(DEFAULT_CONFIG_FILE) === config ? '' : ` --config ${quoteShellArg(config)}`
   // If Holdfast runs from a clone, `holdfast` may not be on PATH.
   const holdfast = process.env['HOLDFAST_COMMAND'] ?? 'holdfast'
-  if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${given}`]
+  if (source === undefined) return [`Next: fill in ${config}, then run ${holdfast} doctor${configFlag}`]
   return [
     'Next:',
-    `  ${holdfast} dev${given}   # leave it running, and open a second terminal`,
-    `  ${holdfast} backup ${source} --verify full${given}`,
+    `  ${holdfast} dev${configFlag}   # leave it running, and open a second terminal`,
+    `  ${holdfast} backup ${source} --verify full${configFlag}`,
   ]
 }
 
 async function requireAbsent(file: string): Promise<void> {
-  const there = await stat(file).then(
+  const exists = await stat(file).then(
     () => true,
     () => false,
   )
-  if (there) throw existing(file)
+  if (exists) throw fileExistsError(file)
 }
 
 /**
@@ -126,14 +126,14 @@ async function requireAbsent(file: string): Promise<void> {
  *
  * @throws INPUT_INVALID if the file exists or cannot be written.
  */
-export async function writeNew(file: string, text: string, mode: number): Promise<void> {
+export async function writeNewFile(file: string, text: string, mode: number): Promise<void> {
   await writeFile(file, text, { mode, flag: 'wx' }).catch((error: NodeJS.ErrnoException) => {
-    if (error.code === 'EEXIST') throw existing(file)
+    if (error.code === 'EEXIST') throw fileExistsError(file)
     throw new HoldfastError('INPUT_INVALID', `Cannot write ${file}: ${error.message}`, { object: file, cause: error })
   })
 }
 
-function existing(file: string): HoldfastError {
+function fileExistsError(file: string): HoldfastError {
   return new HoldfastError('INPUT_INVALID', `Cannot write ${file}: it already exists`, {
     object: file,
     next: 'choose other names: holdfast init --config <file> --keys <folder>',

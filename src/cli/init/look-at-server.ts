@@ -2,14 +2,14 @@
 import { HoldfastError } from '../../core/errors.ts'
 import {
   type Client,
-  type ConnectionWords,
+  type ConnectionParams,
   describeConnection,
   formatConnection,
   withClient,
 } from '../../drivers/postgres-common/connect.ts'
-import { identifier } from '../../drivers/postgres-common/sql.ts'
+import { quoteIdentifier } from '../../drivers/postgres-common/sql.ts'
 
-export interface FoundDatabase {
+export interface DiscoveredDatabase {
   name: string
   /** Absent if the role may not connect to the database. */
   bytes?: number
@@ -18,27 +18,27 @@ export interface FoundDatabase {
 }
 
 /** A PostgreSQL server and its databases, as `init` inspected them. */
-export interface FoundServer {
+export interface DiscoveredServer {
   /** `user@host:port`, without a password. */
   place: string
   version: string
-  databases: FoundDatabase[]
+  databases: DiscoveredDatabase[]
   /** Only a superuser can back up role passwords. */
   superuser: boolean
   /** Data that backups will miss, with the remedy. */
   warnings: string[]
   /** The connection parameters, including the password and excluding the database name. */
-  words: ConnectionWords
+  words: ConnectionParams
 }
 
-interface Facts {
+interface ServerFacts {
   version: string
   replica: boolean
   role: string
   superuser: boolean
   readsAll: boolean
 }
-interface Row {
+interface DatabaseRow {
   name: string
   current: boolean
   /** True if the role owns the database. It is then assumed to have read access. */
@@ -53,49 +53,49 @@ interface Row {
  * @throws SOURCE_UNREACHABLE if the connection fails.
  * @throws NOT_FOUND if the role can back up no database.
  */
-export async function lookAtServer(words: ConnectionWords): Promise<FoundServer> {
+export async function inspectServer(words: ConnectionParams): Promise<DiscoveredServer> {
   const { dbname: named, ...server } = words
   const place = describeConnection(formatConnection(server)).replace(/\/$/, '')
-  const { facts, rows, contents } = await look(server, named ?? 'postgres', async (client) => ({
-    facts: await factsOf(client),
-    rows: await databasesOf(client),
-    contents: await contentsOf(client),
+  const { facts, rows, contents } = await withReadOnlySession(server, named ?? 'postgres', async (client) => ({
+    facts: await readServerFacts(client),
+    rows: await listDatabases(client),
+    contents: await inspectRelations(client),
   }))
   // The `postgres` database exists on every server and is usually empty.
-  const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isEmpty(server)
-  const databases = rows.map((row): FoundDatabase => {
+  const postgresIsEmpty = (named ?? 'postgres') === 'postgres' ? contents.empty : await isPostgresDatabaseEmpty(server)
+  const databases = rows.map((row): DiscoveredDatabase => {
     const leftOut = reasonToLeaveOut(row, facts, postgresIsEmpty)
     return { name: row.name, ...(row.bytes !== null && { bytes: Number(row.bytes) }), ...(leftOut && { leftOut }) }
   })
-  if (databases.every(({ leftOut }) => leftOut !== undefined)) throw nothingThere(place, databases, facts)
+  if (databases.every(({ leftOut }) => leftOut !== undefined)) throw noDatabaseError(place, databases, facts)
   return {
     place,
     version: facts.version,
     databases,
     words: server,
     superuser: facts.superuser,
-    warnings: warningsOf(facts, contents.unreadable),
+    warnings: listServerWarnings(facts, contents.unreadable),
   }
 }
 
-async function look<T>(server: ConnectionWords, dbname: string, use: (client: Client) => Promise<T>): Promise<T> {
+async function withReadOnlySession<T>(server: ConnectionParams, dbname: string, use: (client: Client) => Promise<T>): Promise<T> {
   return withClient(formatConnection(server, { dbname }), { applicationName: 'holdfast init', timeoutMs: 10_000 }, async (client) => {
     await client.query(`set default_transaction_read_only = on; set statement_timeout = '10s'; set lock_timeout = '1s'`)
     return use(client)
   })
 }
 
-async function factsOf(client: Client): Promise<Facts> {
-  const { rows } = await client.query<Facts>(`
+async function readServerFacts(client: Client): Promise<ServerFacts> {
+  const { rows } = await client.query<ServerFacts>(`
     select split_part(current_setting('server_version'), ' ', 1) as version, pg_is_in_recovery() as replica, current_user::text as role,
       current_setting('is_superuser') = 'on' as superuser,
       exists (select from pg_roles where rolname = current_user and rolsuper)
         or exists (select from pg_roles where rolname = 'pg_read_all_data' and pg_has_role(oid, 'usage')) as "readsAll"`)
-  return rows[0] as Facts
+  return rows[0] as ServerFacts
 }
 
-async function databasesOf(client: Client): Promise<Row[]> {
-  const { rows } = await client.query<Row>(`
+async function listDatabases(client: Client): Promise<DatabaseRow[]> {
+  const { rows } = await client.query<DatabaseRow>(`
     select datname::text as name, datname = current_database() as current, pg_has_role(datdba, 'usage') as own,
       has_database_privilege(oid, 'connect') as "mayConnect",
       case when has_database_privilege(oid, 'connect') then pg_database_size(oid)::text end as bytes
@@ -104,7 +104,7 @@ async function databasesOf(client: Client): Promise<Row[]> {
 }
 
 /** Inspects the tables and sequences of the session's database. */
-async function contentsOf(client: Client): Promise<{ empty: boolean; unreadable: string[] }> {
+async function inspectRelations(client: Client): Promise<{ empty: boolean; unreadable: string[] }> {
   const { rows } = await client.query<{ name: string; readable: boolean }>(`
     select format('%I.%I', nspname, relname) as name, has_schema_privilege(n.oid, 'usage') and has_table_privilege(c.oid, 'select') as readable
     from pg_class c join pg_namespace n on n.oid = relnamespace
@@ -113,17 +113,17 @@ async function contentsOf(client: Client): Promise<{ empty: boolean; unreadable:
 }
 
 /** Returns true if the `postgres` database has no user tables or sequences, or cannot be inspected. */
-export async function isEmpty(server: ConnectionWords): Promise<boolean> {
+export async function isPostgresDatabaseEmpty(server: ConnectionParams): Promise<boolean> {
   // If the role cannot connect, the database is excluded anyway.
-  return look(server, 'postgres', contentsOf).then(
+  return withReadOnlySession(server, 'postgres', inspectRelations).then(
     ({ empty }) => empty,
     () => true,
   )
 }
 
 function reasonToLeaveOut(
-  { name, current, own, mayConnect }: Row,
-  { role, readsAll }: Facts,
+  { name, current, own, mayConnect }: DatabaseRow,
+  { role, readsAll }: ServerFacts,
   postgresIsEmpty: boolean,
 ): string | undefined {
   if (!mayConnect) return `${role} may not connect to it`
@@ -133,23 +133,25 @@ function reasonToLeaveOut(
   return readsAll || own || current ? undefined : `${role} may not read everything in it`
 }
 
-const grant = (role: string) => `grant pg_read_all_data to ${identifier(role)}`
+const grantReadStatement = (role: string) => `grant pg_read_all_data to ${quoteIdentifier(role)}`
 
-function warningsOf({ replica, role }: Facts, unreadable: string[]): string[] {
+function listServerWarnings({ replica, role }: ServerFacts, unreadable: string[]): string[] {
   return [
     ...(replica ? ['The server is a replica. Its backups have no rows of unlogged tables'] : []),
     ...(unreadable.length > 0
-      ? [`${role} may not read ${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}. As a superuser: ${grant(role)}`]
+      ? [
+          `${role} may not read ${unreadable.slice(0, 5).join(', ')}${unreadable.length > 5 ? ', …' : ''}. As a superuser: ${grantReadStatement(role)}`,
+        ]
       : []),
   ]
 }
 
-function nothingThere(place: string, databases: FoundDatabase[], { role, readsAll }: Facts): HoldfastError {
+function noDatabaseError(place: string, databases: DiscoveredDatabase[], { role, readsAll }: ServerFacts): HoldfastError {
   const found = databases.map(({ name, leftOut }) => `${name}: ${leftOut}`).join('; ')
   return new HoldfastError('NOT_FOUND', `${place} has no database to back up (${found || 'it has none at all'})`, {
     object: place,
     next: readsAll
       ? 'create a database, or name another server with --connection'
-      : `as a superuser: ${grant(role)}; then run holdfast init again`,
+      : `as a superuser: ${grantReadStatement(role)}; then run holdfast init again`,
   })
 }

@@ -1,23 +1,23 @@
 /** The sources that `init` writes for the databases of a server. */
-import { bytes } from '../../core/readable.ts'
+import { formatBytes } from '../../core/readable.ts'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
-import type { FoundDatabase, FoundServer } from './look-at-server.ts'
+import type { DiscoveredDatabase, DiscoveredServer } from './look-at-server.ts'
 
 /** The template uses this name for the source that backs up the configuration. */
-const TAKEN = ['holdfast-config']
+const RESERVED_SOURCE_NAMES = ['holdfast-config']
 
-export interface NamedDatabase extends FoundDatabase {
+export interface NamedDatabase extends DiscoveredDatabase {
   /** The name of the database's source. */
   source: string
 }
 
 /** Assigns a valid, unique source name to each database that is backed up. */
-export function nameSources(databases: readonly FoundDatabase[]): NamedDatabase[] {
-  const taken = new Set(TAKEN)
+export function nameSources(databases: readonly DiscoveredDatabase[]): NamedDatabase[] {
+  const taken = new Set(RESERVED_SOURCE_NAMES)
   return databases
     .filter(({ leftOut }) => leftOut === undefined)
     .map((database) => {
-      const plain = plainName(database.name)
+      const plain = toSourceName(database.name)
       let source = plain
       for (let count = 2; taken.has(source); count++) source = `${plain.slice(0, 58)}-${count}`
       taken.add(source)
@@ -25,7 +25,7 @@ export function nameSources(databases: readonly FoundDatabase[]): NamedDatabase[
     })
 }
 
-function plainName(name: string): string {
+function toSourceName(name: string): string {
   const plain = name
     .normalize('NFKD')
     .replaceAll(/\p{M}/gu, '')
@@ -36,16 +36,21 @@ function plainName(name: string): string {
 }
 
 /** Escapes a password for use inside single quotes in a connection string. */
-export const quotedPassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
+export const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
 
 /** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
-export function sourcesYaml({ words, superuser }: FoundServer, databases: readonly NamedDatabase[], passwordFile: string): string {
-  const { password, ...open } = words
+export function renderSourcesYaml(
+  { words, superuser }: DiscoveredServer,
+  databases: readonly NamedDatabase[],
+  passwordFile: string,
+): string {
+  const { password, ...publicParameters } = words
   return databases
     .map(({ name, source, bytes: size }) => {
-      const connection = formatConnection(open, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
-      return entry(source, JSON.stringify(connection), {
-        about: size === undefined ? '' : `, ${bytes(size)} when this was written`,
+      const connection =
+        formatConnection(publicParameters, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
+      return renderSourceEntry(source, JSON.stringify(connection), {
+        about: size === undefined ? '' : `, ${formatBytes(size)} when this was written`,
         superuser,
       })
     })
@@ -53,12 +58,12 @@ export function sourcesYaml({ words, superuser }: FoundServer, databases: readon
 }
 
 /** The placeholder source that is written if no server was found. */
-export const EXAMPLE_SOURCE = entry(
+export const EXAMPLE_SOURCE = renderSourceEntry(
   'orders',
   '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
 )
 
-function entry(source: string, connection: string, { about = '', superuser = true } = {}): string {
+function renderSourceEntry(source: string, connection: string, { about = '', superuser = true } = {}): string {
   return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
     driver: postgres-logical     # pg_dump of one database${about}
     connection: ${connection}

@@ -15,7 +15,7 @@ export interface TemplateParts {
 }
 
 /** Renders the holdfast.yaml that `init` writes: a valid configuration with commented examples of further options. */
-export function configTemplate(parts: TemplateParts): string {
+export function renderConfigTemplate(parts: TemplateParts): string {
   const quoted = (text: string) => JSON.stringify(text)
   return `# Holdfast. docs/config.md explains every key, and holdfast doctor checks this file.
 # Write secrets as references: \${env:NAME} or \${file:/path}.

@@ -1,6 +1,6 @@
 /** What the configuration of every source has, whatever its driver: where its points go, when, for how long, how they are proved. */
 import { z } from 'zod'
-import { copies } from './copies.ts'
+import { replicaTargets } from './copies.ts'
 import { windowsSchema } from './limits.ts'
 import { retention, scheduleRules } from './retention.ts'
 import { command, duration, name, size, taskHost } from './values.ts'
@@ -15,11 +15,11 @@ const schedule = z.strictObject({
 })
 
 /** Builds the schema of `schedules`. The valid keys are the given names, `retention` and `verify`. */
-export const schedulesOf = <const K extends string>(...kinds: K[]) =>
+export const buildSchedulesSchema = <const K extends string>(...kinds: K[]) =>
   z.partialRecord(z.enum([...kinds, 'retention', 'verify']), schedule).default({})
 
 /** Builds the schema of `verify`: the verification calendars, and user-defined checks in the driver's own format. */
-export const verifyWith = <C extends z.ZodType>(check: C) =>
+export const buildVerifySchema = <C extends z.ZodType>(check: C) =>
   z
     .strictObject({
       read: z.string().optional().describe('when to verify by reading all data, like weekly'),
@@ -29,7 +29,7 @@ export const verifyWith = <C extends z.ZodType>(check: C) =>
     .prefault({})
 
 /** The optional `name` of a user-defined check, which reports show. */
-export const assertionName = z.string().optional().describe('name of the check in reports')
+export const checkNameSchema = z.string().optional().describe('name of the check in reports')
 
 const migration = z.strictObject({
   run: command.describe('command that migrates the schema; {schemaVersion} is the version from --to'),
@@ -40,14 +40,14 @@ const migration = z.strictObject({
 export const DEFAULT_STALL_TIMEOUT = '15m'
 
 /** Builds the schema of `stallTimeout`, the timeout of the progress watchdog, with the given default. */
-export const stallTimeoutOf = (fallback: string) =>
+export const buildStallTimeoutSchema = (fallback: string) =>
   duration
     .regex(/^0*[1-9]/, 'write a duration above zero, like 15m')
     .default(fallback)
     .describe('a step of a backup, verification, copy or restore fails if it makes no progress for this long')
 
 /** The fields that every driver spreads into its source schema. */
-export const everySource = {
+export const commonSourceFields = {
   host: taskHost.optional(),
   repository: name.describe('repository for its backups'),
   ownedBy: z.string().optional().describe('owner to name in messages, like "Shop team, shop@example.com"'),
@@ -55,7 +55,7 @@ export const everySource = {
     .string()
     .optional()
     .describe('address to call after each backup, like that of Healthchecks; also with /start and /fail. May be a secret reference'),
-  copies,
+  copies: replicaTargets,
   retention: retention.prefault({}),
   shrinkThreshold: z
     .string()
@@ -75,7 +75,7 @@ export const everySource = {
     .optional(),
   autoVerify: z.boolean().default(false).describe('verify every backup right away, by a full comparison with the source'),
   sizeLimit: size.optional().describe('holdfast stats warns if all backups together are larger, like 100GB'),
-  stallTimeout: stallTimeoutOf(DEFAULT_STALL_TIMEOUT),
+  stallTimeout: buildStallTimeoutSchema(DEFAULT_STALL_TIMEOUT),
   windows: windowsSchema.optional(),
   applications: z.array(name).default([]).describe('applications to stop, in this order, during a restore in place'),
   projections: z.array(name).default([]).describe('projections to rebuild after a restore in place'),

@@ -1,8 +1,8 @@
 /** Where recovery points are kept. */
 import { z } from 'zod'
-import { bytesOf } from '../../core/duration.ts'
+import { parseSizeBytes } from '../../core/duration.ts'
 import { bandwidthSchema, concurrentBackups } from './limits.ts'
-import { retrieval, transitions } from './transitions.ts'
+import { retrievalSchema, transitionsSchema } from './transitions.ts'
 import { awsKey, secret, size } from './values.ts'
 
 const limit = z
@@ -10,7 +10,10 @@ const limit = z
     warn: size.optional().describe('warn if the backups need more space, like 80GB'),
     cap: size.optional().describe('refuse backups that would need more space. Nothing is deleted to free space'),
   })
-  .refine(({ warn, cap }) => warn === undefined || cap === undefined || bytesOf(warn) < bytesOf(cap), 'warn must be less than cap')
+  .refine(
+    ({ warn, cap }) => warn === undefined || cap === undefined || parseSizeBytes(warn) < parseSizeBytes(cap),
+    'warn must be less than cap',
+  )
   .optional()
 
 /** A repository ID, which is a GUID. */
@@ -28,8 +31,8 @@ const s3Repository = z.strictObject({
   accessKeyId: awsKey,
   secretAccessKey: secret.optional(),
   storageClass: z.string().optional().describe('storage class for backups, like STANDARD_IA'),
-  transitions,
-  retrieval,
+  transitions: transitionsSchema,
+  retrieval: retrievalSchema,
   checksums: z.boolean().default(true).describe('send CRC32 checksum headers; set it to false if the store rejects them'),
   conditionalWrites: z
     .enum(['auto', 'native', 'emulated'])

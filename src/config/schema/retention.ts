@@ -3,13 +3,13 @@ import { z } from 'zod'
 import { POINT_KINDS, type PointKind } from '../../core/ids.ts'
 import { duration, name } from './values.ts'
 
-const newestOf = (span: string) => z.number().int().nonnegative().default(0).describe(`keep the newest of each of so many ${span}`)
+const periodCount = (span: string) => z.number().int().nonnegative().default(0).describe(`keep the newest of each of so many ${span}`)
 const keepWithin = duration.optional().describe('keep everything that is younger, like 30d')
 const spans = {
-  daily: newestOf('days'),
-  weekly: newestOf('weeks, which begin on Monday'),
-  monthly: newestOf('months'),
-  yearly: newestOf('years'),
+  daily: periodCount('days'),
+  weekly: periodCount('weeks, which begin on Monday'),
+  monthly: periodCount('months'),
+  yearly: periodCount('years'),
 }
 
 const rulesOfKind = z
@@ -26,9 +26,9 @@ const kinds = z
   .describe('own rules for a kind of backup; the general rules do not apply to it')
 
 /** Default of `keepLast`. It is applied after parsing, so that reports can distinguish it from a configured value. */
-export const KEEP_LAST = 7
+export const DEFAULT_KEEP_LAST = 7
 /** Default `keepLast` by kind, for drivers that create many recovery points. */
-const KEEP_LAST_OF_KINDS: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
+const DEFAULT_KEEP_LAST_BY_KIND: Readonly<Record<string, Readonly<Partial<Record<PointKind, number>>>>> = {
   rocksdb: { scheduled: 7, incremental: 10 },
   bucket: { scheduled: 7, incremental: 30 },
 }
@@ -38,7 +38,7 @@ const keepLast = z
   .int()
   .positive()
   .optional()
-  .meta({ default: KEEP_LAST })
+  .meta({ default: DEFAULT_KEEP_LAST })
   .describe('keep so many of the newest, in addition to the other rules')
 const rules = { keepLast, keepWithin, ...spans, kinds }
 
@@ -49,13 +49,13 @@ export const retention = z.strictObject({
 })
 
 /** Returns the `retention` setting of a source of this driver that configures none. */
-export function usualRetention(driver: string) {
-  const usual = Object.entries(KEEP_LAST_OF_KINDS[driver] ?? {})
+export function getDefaultRetention(driver: string) {
+  const usual = Object.entries(DEFAULT_KEEP_LAST_BY_KIND[driver] ?? {})
   return { kinds: Object.fromEntries(usual.map(([kind, count]) => [kind, { keepLast: count }])) }
 }
 export type RetentionConfig = z.infer<typeof retention>
 
-const count = (span: string) => z.number().int().positive().optional().describe(`keep the newest of each of so many ${span}`)
+const optionalPeriodCount = (span: string) => z.number().int().positive().optional().describe(`keep the newest of each of so many ${span}`)
 
 /** Retention rules on a schedule. If any is set, they replace the general rules for the kind that the schedule creates. */
 export const scheduleRules = {
@@ -63,10 +63,10 @@ export const scheduleRules = {
     .optional()
     .describe('how long to keep its backups. With this or one of the next five keys, the general rules do not apply to them'),
   keepLast: z.number().int().positive().optional().describe('keep so many of the newest'),
-  daily: count('days'),
-  weekly: count('weeks'),
-  monthly: count('months'),
-  yearly: count('years'),
+  daily: optionalPeriodCount('days'),
+  weekly: optionalPeriodCount('weeks'),
+  monthly: optionalPeriodCount('months'),
+  yearly: optionalPeriodCount('years'),
 }
 /** The keys of a schedule that are retention rules. */
 export const SCHEDULE_RULES = Object.keys(scheduleRules) as (keyof typeof scheduleRules)[]

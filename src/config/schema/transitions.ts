@@ -4,7 +4,7 @@ import { POINT_KINDS } from '../../core/ids.ts'
 import { STORAGE_CLASSES } from '../../core/storage-classes.ts'
 import { duration } from './values.ts'
 
-export const transitions = z
+export const transitionsSchema = z
   .array(
     z.strictObject({
       after: duration.describe('age of the backups to move, like 30d'),
@@ -16,7 +16,7 @@ export const transitions = z
   .describe('move old backups to cheaper storage classes')
 
 /** Settings for retrieving recovery points from an archive storage class. */
-export const retrieval = z
+export const retrievalSchema = z
   .strictObject({
     tier: z.enum(['Expedited', 'Standard', 'Bulk']).default('Standard').describe('speed and price of the retrieval'),
     days: z.number().int().min(1).max(365).default(7).describe('how many days retrieved data can be read'),

@@ -6,43 +6,48 @@ import { buffer } from 'node:stream/consumers'
 import { Readable } from 'node:stream'
 import { createOmissions, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { bytesOf } from '../../core/duration.ts'
+import { parseSizeBytes } from '../../core/duration.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { inOrder } from '../common/in-order.ts'
-import { baseEntries } from './base.ts'
-import { type Bucket, type Origin, withBucket } from './client.ts'
-import { copiesTo } from './copies.ts'
-import { captureCopies } from './copy-capture.ts'
-import { createKeeper, earlierTry } from './earlier.ts'
-import { lineOf, type Packed } from './entries.ts'
-import { INDEX } from './indexed.ts'
-import { list, type Listed } from './listing.ts'
-import { createPacks } from './packs.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { mapOrdered } from '../common/in-order.ts'
+import { readBaseIndex } from './base.ts'
+import { type BucketClient, type BucketAccess, withBucket } from './client.ts'
+import { getConfiguredCopyBucket } from './copies.ts'
+import { backUpToCopyBucket } from './copy-capture.ts'
+import { createCheckpointWriter, loadResumedPacks } from './earlier.ts'
+import { formatIndexLine, type PackedEntry } from './entries.ts'
+import { INDEX_PART } from './indexed.ts'
+import { listObjects, type ListedBucketObject } from './listing.ts'
+import { createPackWriter } from './packs.ts'
 import { openPart } from './part-writer.ts'
-import { type OpenObject, openObject, type Reading, readingOf, tagsOf } from './read-object.ts'
-import { forgottenWarning } from './seaweedfs.ts'
+import { type OpenObject, openObject, type ObjectReadOptions, createReadOptions, getObjectTags } from './read-object.ts'
+import { warnAboutUnlistedObjects } from './seaweedfs.ts'
 import { recordingSelection, selectionSettings } from './selection.ts'
-import { sideBySide } from './side-by-side.ts'
-import { createTally } from './tally.ts'
+import { mergeJoin } from './side-by-side.ts'
+import { createObjectTotals } from './tally.ts'
 
 /** Objects up to this size are prefetched into memory. */
-const SMALL = 1024 * 1024
+const MAX_PREFETCH_BYTES = 1024 * 1024
 
-interface Found {
-  listed: Listed
+interface BackupCandidate {
+  listed: ListedBucketObject
   /** Set if the base recovery point or an earlier attempt already stores the object in its current state. */
-  known?: Packed
+  known?: PackedEntry
 }
 
 /** The result of fetching one listed key: already stored, opened for reading, or deleted since the listing. */
-type Taken = { known: Packed } | { object: OpenObject; changed: boolean } | { gone: string }
+type FetchResult = { known: PackedEntry } | { object: OpenObject; changed: boolean } | { gone: string }
 
-export async function capture(origin: Origin, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
+export async function backUpBucket(
+  origin: BucketAccess,
+  context: DriverContext,
+  request: BackupRequest,
+  sink: ArtifactSink,
+): Promise<BackupOutput> {
   try {
-    const copies = copiesTo(origin)
-    if (copies) return await captureCopies(origin, copies, context, request, sink)
-    return await withBucket(origin, (bucket) => captureFrom(origin, bucket, context, request, sink))
+    const copies = getConfiguredCopyBucket(origin)
+    if (copies) return await backUpToCopyBucket(origin, copies, context, request, sink)
+    return await withBucket(origin, (bucket) => backUpToPacks(origin, bucket, context, request, sink))
   } catch (error) {
     throw context.signal.aborted
       ? new HoldfastError('CANCELLED', 'the capture was cancelled', { object: origin.config.bucket, cause: error })
@@ -50,49 +55,58 @@ export async function capture(origin: Origin, context: DriverContext, request: C
   }
 }
 
-async function captureFrom(
-  { config }: Origin,
-  bucket: Bucket,
+async function backUpToPacks(
+  { config }: BucketAccess,
+  bucket: BucketClient,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-): Promise<Captured> {
+): Promise<BackupOutput> {
   const time = new Date().toISOString()
-  const base = await baseEntries<Packed>(request, 'pack')
-  const reading = readingOf(config, bucket, context.signal)
-  const earlier = await earlierTry(request)
-  const keeper = createKeeper(sink, { ...request, ...(earlier.packs.length === 0 && { kept: undefined }) })
-  const packs = createPacks(sink, { id: request.id, packBytes: bytesOf(config.packSize), before: earlier.packs.length, keeper })
-  const index = openPart(sink, INDEX, 'index')
-  const tally = createTally()
+  const base = await readBaseIndex<PackedEntry>(request, 'pack')
+  const reading = createReadOptions(config, bucket, context.signal)
+  const earlier = await loadResumedPacks(request)
+  const checkpoints = createCheckpointWriter(sink, { ...request, ...(earlier.packs.length === 0 && { kept: undefined }) })
+  const packs = createPackWriter(sink, {
+    id: request.id,
+    packBytes: parseSizeBytes(config.packSize),
+    before: earlier.packs.length,
+    keeper: checkpoints,
+  })
+  const index = openPart(sink, INDEX_PART, 'index')
+  const tally = createObjectTotals()
   const used = new Set<string>()
   const omissions = createOmissions()
   /** Number of objects that were overwritten after they were listed and before they were read. */
-  let moved = 0
-  const found = beside(selected(list(bucket, config, context), recordingSelection(config, omissions)), base.entries, earlier.entries)
-  const ahead = {
+  let changedCount = 0
+  const candidates = matchStoredObjects(
+    filterListing(listObjects(bucket, config, context), recordingSelection(config, omissions)),
+    base.entries,
+    earlier.entries,
+  )
+  const prefetch = {
     width: config.concurrency,
-    weight: ({ listed, known }: Found) => (known ? 0 : listed.size),
-    most: config.concurrency * SMALL,
+    weight: ({ listed, known }: BackupCandidate) => (known ? 0 : listed.size),
+    most: config.concurrency * MAX_PREFETCH_BYTES,
   }
   try {
-    for await (const taken of inOrder(found, ahead, (one) => take(reading, one))) {
+    for await (const fetched of mapOrdered(candidates, prefetch, (one) => fetchObject(reading, one))) {
       context.signal.throwIfAborted()
-      if ('gone' in taken) omissions.add(VANISHED, [taken.gone])
+      if ('gone' in fetched) omissions.add(VANISHED, [fetched.gone])
       else {
-        if ('changed' in taken && taken.changed) moved += 1
-        const entry = 'known' in taken ? taken.known : await packs.add(taken.object)
+        if ('changed' in fetched && fetched.changed) changedCount += 1
+        const entry = 'known' in fetched ? fetched.known : await packs.add(fetched.object)
         tally.add(entry)
         used.add(entry.pack)
-        await index.write(Buffer.from(lineOf(entry)))
+        await index.write(Buffer.from(formatIndexLine(entry)))
       }
       context.onProgress({ phase: 'objects', parts: tally.objects, bytes: tally.bytes })
     }
     await packs.end()
     const own = [await index.end(), ...packs.artifacts, ...earlier.packs.filter(({ part }) => used.has(part))]
-    const warnings = [...base.warnings, ...forgottenWarning(bucket), ...movedWarning(moved)]
+    const warnings = [...base.warnings, ...warnAboutUnlistedObjects(bucket), ...warnAboutChangedObjects(changedCount)]
     const consistency = { time, selection: selectionSettings(config) }
-    return { ...captured(consistency, own, base.packs(used), tally, warnings), omissions: omissions.list() }
+    return { ...buildBackupResult(consistency, own, base.packs(used), tally, warnings), omissions: omissions.list() }
   } catch (error) {
     await packs.abandon(error)
     await index.abandon(error)
@@ -100,63 +114,68 @@ async function captureFrom(
   }
 }
 
-function captured(
-  consistency: Captured['consistency'],
-  own: Artifact[],
-  taken: Artifact[],
-  tally: ReturnType<typeof createTally>,
+function buildBackupResult(
+  consistency: BackupOutput['consistency'],
+  newArtifacts: Artifact[],
+  reusedPacks: Artifact[],
+  tally: ReturnType<typeof createObjectTotals>,
   warnings: readonly string[],
-): Captured {
+): BackupOutput {
   const { objects, bytes } = tally
   return {
-    artifacts: [...own, ...taken],
+    artifacts: [...newArtifacts, ...reusedPacks],
     consistency,
     inventory: { objects: tally.facts() },
     counts: { objects },
     sizeBytes: bytes,
-    storedBytes: own.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
+    storedBytes: newArtifacts.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
     fileCount: objects,
     warnings: [...warnings],
   }
 }
 
-const movedWarning = (moved: number): string[] =>
-  moved > 0 ? [`${moved} objects changed during the backup: each is stored as it was when it was read`] : []
+const warnAboutChangedObjects = (changedCount: number): string[] =>
+  changedCount > 0 ? [`${changedCount} objects changed during the backup: each is stored as it was when it was read`] : []
 
-async function* selected(listing: AsyncIterable<Listed>, takes: (key: string) => boolean): AsyncGenerator<Listed> {
+async function* filterListing(
+  listing: AsyncIterable<ListedBucketObject>,
+  takes: (key: string) => boolean,
+): AsyncGenerator<ListedBucketObject> {
   for await (const listed of listing) if (takes(listed.key)) yield listed
 }
 
-async function* beside(
-  listing: AsyncGenerator<Listed>,
-  base: AsyncGenerator<Packed>,
-  earlier: AsyncGenerator<Packed>,
-): AsyncGenerator<Found> {
-  for await (const { listed, ...packed } of sideBySide({ listed: listing, base, earlier })) {
+async function* matchStoredObjects(
+  listing: AsyncGenerator<ListedBucketObject>,
+  base: AsyncGenerator<PackedEntry>,
+  earlier: AsyncGenerator<PackedEntry>,
+): AsyncGenerator<BackupCandidate> {
+  for await (const { listed, ...packed } of mergeJoin({ listed: listing, base, earlier })) {
     if (!listed) continue
-    const known = [packed.base, packed.earlier].find((entry) => entry && isSame(entry, listed))
+    const known = [packed.base, packed.earlier].find((entry) => entry && isUnchanged(entry, listed))
     yield { listed, ...(known && { known }) }
   }
 }
 
 /** Any write to an object or its metadata changes its modification time, so the listing is enough to detect it. */
-const isSame = (entry: Packed, { key, size, etag, modified }: Listed): boolean =>
+const isUnchanged = (entry: PackedEntry, { key, size, etag, modified }: ListedBucketObject): boolean =>
   entry.key === key && entry.size === size && entry.etag === etag && entry.modified === modified
 
-async function take(reading: Reading, { listed, known }: Found): Promise<Taken> {
+async function fetchObject(reading: ObjectReadOptions, { listed, known }: BackupCandidate): Promise<FetchResult> {
   if (known)
-    return { known: { ...known, tags: reading.tags ? await tagsOf(reading.bucket, known.key, known.version, reading.signal) : known.tags } }
+    return {
+      known: { ...known, tags: reading.tags ? await getObjectTags(reading.bucket, known.key, known.version, reading.signal) : known.tags },
+    }
   const object = await openObject(reading, listed.key)
   if (!object) return { gone: listed.key }
   const changed = object.facts.etag !== listed.etag
-  if (object.facts.size > SMALL) return { object, changed }
-  return { object: { ...object, body: once(await buffer(Readable.from(object.body))) }, changed }
+  if (object.facts.size > MAX_PREFETCH_BYTES) return { object, changed }
+  return { object: { ...object, body: toSingleChunk(await buffer(Readable.from(object.body))) }, changed }
 }
 
-async function* once(bytes: Buffer): AsyncGenerator<Buffer> {
+async function* toSingleChunk(bytes: Buffer): AsyncGenerator<Buffer> {
   if (bytes.length > 0) yield bytes
 }
 
-export function packsOf({ artifacts }: Manifest): Map<string, Artifact> {
+export function getPacksByName({ artifacts }: Manifest): Map<string, Artifact> {
   return new Map(artifacts.filter(({ role }) => role === 'pack').map((artifact) => [artifact.part, artifact]))
 }

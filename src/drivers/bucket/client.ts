@@ -6,19 +6,19 @@
 import { GetBucketAclCommand, GetBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
 import { ERRORS, HoldfastError } from '../../core/errors.ts'
 import { createS3Client } from '../../storage/s3-client.ts'
-import { s3Problem } from '../../storage/s3-errors.ts'
-import { type BeginTries, createTries } from '../../storage/tries.ts'
-import type { DriverWiring } from '../driver.ts'
+import { toS3StoreError } from '../../storage/s3-errors.ts'
+import { type BackoffFactory, createBackoffFactory } from '../../storage/tries.ts'
+import type { DriverDependencies } from '../driver.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 /** The settings for accessing a bucket, and the resolver for their secrets. */
-export interface Origin {
+export interface BucketAccess {
   config: BucketSourceConfig
-  wiring: Pick<DriverWiring, 'source' | 'secret'>
+  wiring: Pick<DriverDependencies, 'source' | 'secret'>
 }
 
-export interface Bucket {
+export interface BucketClient {
   /** Describes the bucket in messages. */
   title: string
   name: string
@@ -30,13 +30,13 @@ export interface Bucket {
   /** Runs a request, and retries it while the store is unreachable. */
   call<T>(what: string, key: string, signal: AbortSignal | undefined, work: () => Promise<T>): Promise<T>
   /** Starts the same retry policy for a stream, which reports its progress itself. */
-  begin: BeginTries
+  begin: BackoffFactory
   /** Converts the error of a failed request to a Holdfast error. */
   problem(error: unknown, what: string, key: string): unknown
 }
 
 /** Runs `work` with a client for the bucket, and always closes the client afterwards. */
-export async function withBucket<T>({ config, wiring }: Origin, work: (bucket: Bucket) => Promise<T>): Promise<T> {
+export async function withBucket<T>({ config, wiring }: BucketAccess, work: (bucket: BucketClient) => Promise<T>): Promise<T> {
   const { endpoint, region, caFile, accessKeyId, secretAccessKey, concurrency } = config
   const credentials =
     accessKeyId && secretAccessKey
@@ -52,25 +52,25 @@ export async function withBucket<T>({ config, wiring }: Origin, work: (bucket: B
     ...(credentials && { credentials }),
   })
   try {
-    return await work(bucketOf(config, client))
+    return await work(createBucketClient(config, client))
   } finally {
     client.destroy()
   }
 }
 
-function bucketOf({ bucket: name, endpoint }: BucketSourceConfig, client: S3Client): Bucket {
+function createBucketClient({ bucket: name, endpoint }: BucketSourceConfig, client: S3Client): BucketClient {
   const title = endpoint ? `the bucket ${name} at ${endpoint}` : `the bucket ${name}`
-  const begin: BeginTries = (...what) => {
-    const tries = createTries(title)(...what)
+  const begin: BackoffFactory = (...what) => {
+    const tries = createBackoffFactory(title)(...what)
     return {
       ...tries,
       failed: (error) =>
         tries.failed(error).catch((last: unknown) => {
-          throw ofSource(last, name)
+          throw toSourceError(last, name)
         }),
     }
   }
-  const problem = (error: unknown, what: string, key: string) => s3Problem(error, title, what, key)
+  const problem = (error: unknown, what: string, key: string) => toS3StoreError(error, title, what, key)
   let server = ''
   client.middlewareStack.add(
     (next) => async (args) => {
@@ -102,7 +102,7 @@ function bucketOf({ bucket: name, endpoint }: BucketSourceConfig, client: S3Clie
   }
 }
 
-const CODES: Record<string, HoldfastError['code']> = {
+const SOURCE_ERROR_CODES: Record<string, HoldfastError['code']> = {
   STORE_UNREACHABLE: 'SOURCE_UNREACHABLE',
   STORE_DENIED: 'SOURCE_UNFIT',
   STORE_UNSUPPORTED: 'SOURCE_UNFIT',
@@ -112,32 +112,32 @@ const CODES: Record<string, HoldfastError['code']> = {
  * True if a server-side copy between the two buckets is possible: they have the same endpoint and credentials. All AWS regions count as one
  * store.
  */
-export function sameStore({ config: one }: Origin, { config: other }: Origin): boolean {
+export function isSameStore({ config: one }: BucketAccess, { config: other }: BucketAccess): boolean {
   return one.endpoint === other.endpoint && one.accessKeyId === other.accessKeyId && one.secretAccessKey === other.secretAccessKey
 }
 
-const NO_BUCKET = 'create the bucket, or correct its name'
+const MISSING_BUCKET_HINT = 'create the bucket, or correct its name'
 /** True if a NOT_FOUND error refers to the whole bucket and not to an object. */
-export const isNoBucket = ({ code, cause }: HoldfastError): boolean =>
+export const isMissingBucket = ({ code, cause }: HoldfastError): boolean =>
   code === 'NOT_FOUND' && (cause as Error | undefined)?.name === 'NoSuchBucket'
 
 /** Converts an error of the storage layer, which is worded for repositories, to the matching source error. */
-function ofSource(error: unknown, bucket: string): unknown {
+function toSourceError(error: unknown, bucket: string): unknown {
   if (!(error instanceof HoldfastError)) return error
   const { code, message, cause, retryable } = error
-  if (isNoBucket(error)) return new HoldfastError(code, message, { object: bucket, cause, next: NO_BUCKET })
-  const ours = CODES[code]
-  if (!ours) return error
-  const generic = ours === 'SOURCE_UNFIT' ? 'give its keys the permissions in src/drivers/bucket/README.md' : ERRORS[ours].next
+  if (isMissingBucket(error)) return new HoldfastError(code, message, { object: bucket, cause, next: MISSING_BUCKET_HINT })
+  const sourceCode = SOURCE_ERROR_CODES[code]
+  if (!sourceCode) return error
+  const generic = sourceCode === 'SOURCE_UNFIT' ? 'give its keys the permissions in src/drivers/bucket/README.md' : ERRORS[sourceCode].next
   const next = error.next === ERRORS[code].next ? generic : error.next
-  return new HoldfastError(ours, message, { object: bucket, cause: error, retryable, next })
+  return new HoldfastError(sourceCode, message, { object: bucket, cause: error, retryable, next })
 }
 
 /**
  * Identifies a bucket by host, name, prefix and owner. Its contents and creation time do not affect the fingerprint. A missing bucket has
  * the owner `absent` and is not an error, so that its backups can still be restored to another bucket.
  */
-export async function fingerprintOf({ config }: Origin, bucket: Bucket, below = ''): Promise<string> {
+export async function getBucketFingerprint({ config }: BucketAccess, bucket: BucketClient, keyPrefix = ''): Promise<string> {
   const acl = await bucket
     .call('read the owner of', bucket.name, undefined, () => bucket.client.send(new GetBucketAclCommand({ Bucket: bucket.name })))
     .catch((error: unknown) => {
@@ -145,11 +145,14 @@ export async function fingerprintOf({ config }: Origin, bucket: Bucket, below = 
       throw error
     })
   const host = config.endpoint ? new URL(config.endpoint).host : config.region
-  return `s3://${host}/${bucket.name}/${below}${config.prefix}#${acl.Owner?.ID ?? 'unknown'}`
+  return `s3://${host}/${bucket.name}/${keyPrefix}${config.prefix}#${acl.Owner?.ID ?? 'unknown'}`
 }
 
 /** Returns the versioning status, or undefined if versioning was never enabled. */
-export async function versioningOf({ call, client, name }: Bucket, signal?: AbortSignal): Promise<'Enabled' | 'Suspended' | undefined> {
-  const ask = () => client.send(new GetBucketVersioningCommand({ Bucket: name }), { abortSignal: signal })
-  return (await call('read the versioning of', name, signal, ask)).Status
+export async function getVersioningStatus(
+  { call, client, name }: BucketClient,
+  signal?: AbortSignal,
+): Promise<'Enabled' | 'Suspended' | undefined> {
+  const request = () => client.send(new GetBucketVersioningCommand({ Bucket: name }), { abortSignal: signal })
+  return (await call('read the versioning of', name, signal, request)).Status
 }

@@ -1,17 +1,17 @@
 /** Configuration schema of the `bucket` driver. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
-import { retention, usualRetention } from '../../config/schema/retention.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
+import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
 import { awsKey, duration, secret, size } from '../../config/schema/values.ts'
 
-const ofObject = z.strictObject({
-  name: assertionName,
+const objectCheck = z.strictObject({
+  name: checkNameSchema,
   key: z.string().describe('key of an object that must exist'),
   bytes: z.int().nonnegative().optional().describe('its size in bytes'),
   text: z.string().optional().describe('its whole content'),
 })
-const ofPrefix = z.strictObject({
-  name: assertionName,
+const prefixCheck = z.strictObject({
+  name: checkNameSchema,
   prefix: z.string().describe('prefix of keys to count'),
   atLeast: z.int().nonnegative().describe('how many objects with that prefix must exist'),
 })
@@ -39,10 +39,10 @@ const copyTo = z.strictObject({
 /** Schema of a source with `driver: bucket`, which backs up the objects of an S3-compatible bucket. */
 export const bucketSource = z.strictObject({
   driver: z.literal('bucket'),
-  ...everySource,
-  schedules: schedulesOf('scheduled', 'incremental'),
-  verify: verifyWith(z.union([ofObject, ofPrefix])),
-  retention: retention.prefault(usualRetention('bucket')),
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled', 'incremental'),
+  verify: buildVerifySchema(z.union([objectCheck, prefixCheck])),
+  retention: retention.prefault(getDefaultRetention('bucket')),
   bucket: z.string().min(3).describe('name of the bucket'),
   region: z.string().default('us-east-1').describe('region of the bucket'),
   endpoint: z.url().optional().describe('address of the store if it is not AWS, like https://s3.example:9000'),

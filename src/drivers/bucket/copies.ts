@@ -3,14 +3,14 @@
  * index of versions.
  */
 import type { Inventory, Manifest } from '../../core/records.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
-import { type Origin, versioningOf, withBucket } from './client.ts'
-import type { VersionsAt } from './versioned-contents.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { type BucketAccess, getVersioningStatus, withBucket } from './client.ts'
+import type { VersionLocation } from './versioned-contents.ts'
 
-export type Copies = Pick<VersionsAt, 'origin' | 'below'>
+export type CopyBucket = Pick<VersionLocation, 'origin' | 'below'>
 
 /** Returns the configured `copyTo` bucket, if any. Omitted settings default to the source settings. */
-export function copiesTo(origin: Origin): Copies | undefined {
+export function getConfiguredCopyBucket(origin: BucketAccess): CopyBucket | undefined {
   const { copyTo } = origin.config
   if (!copyTo) return undefined
   const { prefix: below, ...own } = copyTo
@@ -22,31 +22,31 @@ export function copiesTo(origin: Origin): Copies | undefined {
  * Returns the `copyTo` bucket of a recovery point, if any. The location comes from the manifest, and the credentials from the current
  * configuration.
  */
-export function copiesOf(origin: Origin, { inventory }: Manifest): Copies | undefined {
+export function getRecordedCopyBucket(origin: BucketAccess, { inventory }: Manifest): CopyBucket | undefined {
   const facts = inventory?.['copies']
   if (!facts) return undefined
   const text = (name: string) => (facts[name] === undefined ? undefined : String(facts[name]))
-  const configured = copiesTo(origin)
-  const at = configured && configured.origin.config.bucket === facts['bucket'] ? configured.origin : origin
-  const place = { bucket: text('bucket') ?? '', region: text('region') ?? at.config.region, endpoint: text('endpoint') }
-  return { origin: { ...at, config: { ...at.config, ...place } }, below: text('prefix') ?? '' }
+  const configured = getConfiguredCopyBucket(origin)
+  const access = configured && configured.origin.config.bucket === facts['bucket'] ? configured.origin : origin
+  const location = { bucket: text('bucket') ?? '', region: text('region') ?? access.config.region, endpoint: text('endpoint') }
+  return { origin: { ...access, config: { ...access.config, ...location } }, below: text('prefix') ?? '' }
 }
 
-export function factsOfCopies({ origin: { config }, below }: Copies): Inventory[string] {
+export function describeCopyBucket({ origin: { config }, below }: CopyBucket): Inventory[string] {
   const { bucket, region, endpoint } = config
   return { bucket, region, ...(endpoint !== undefined && { endpoint }), ...(below !== '' && { prefix: below }) }
 }
 
-export async function copiesFindings(origin: Origin, { signal }: DriverContext): Promise<Preflight['findings']> {
-  const copies = copiesTo(origin)
+export async function checkCopyBucket(origin: BucketAccess, { signal }: DriverContext): Promise<PreflightResult['findings']> {
+  const copies = getConfiguredCopyBucket(origin)
   if (!copies) return []
   const finding = (ok: boolean, detail: string, next: string) => [{ name: 'copyTo', ok, required: true, detail, ...(!ok && { next }) }]
   const { bucket, endpoint } = copies.origin.config
   if (bucket === origin.config.bucket && endpoint === origin.config.endpoint)
     return finding(false, `${bucket} is the source itself, so the copies would be lost with it`, 'choose another bucket')
-  return withBucket(copies.origin, async (there) => {
-    const status = (await versioningOf(there, signal)) ?? 'off'
-    const detail = `versioning of ${there.title}, which has the copies, is ${status}`
+  return withBucket(copies.origin, async (client) => {
+    const status = (await getVersioningStatus(client, signal)) ?? 'off'
+    const detail = `versioning of ${client.title}, which has the copies, is ${status}`
     return finding(status === 'Enabled', detail, 'switch it on: without it, a backup loses every object that changes')
   })
 }

@@ -5,82 +5,94 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { DeleteObjectCommand } from '@aws-sdk/client-s3'
 import { isDeepStrictEqual } from 'node:util'
-import { createOmissions, type Omissions, VANISHED } from '../../core/omissions.ts'
-import { bytesOf } from '../../core/duration.ts'
+import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
+import { parseSizeBytes } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { inOrder } from '../common/in-order.ts'
-import { baseEntries } from './base.ts'
-import { type Bucket, type Origin, sameStore, withBucket } from './client.ts'
-import { type Copies, factsOfCopies } from './copies.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { mapOrdered } from '../common/in-order.ts'
+import { readBaseIndex } from './base.ts'
+import { type BucketClient, type BucketAccess, isSameStore, withBucket } from './client.ts'
+import { type CopyBucket, describeCopyBucket } from './copies.ts'
 import { copyObject } from './copy-object.ts'
-import { type Facts, lineOf, type Versioned } from './entries.ts'
-import { INDEX } from './indexed.ts'
-import { list, type Listed } from './listing.ts'
+import { type BucketObjectInfo, formatIndexLine, type VersionedEntry } from './entries.ts'
+import { INDEX_PART } from './indexed.ts'
+import { listObjects, type ListedBucketObject } from './listing.ts'
 import { openPart } from './part-writer.ts'
-import { putObject, type Written } from './put-object.ts'
-import { compared, factsOfVersion, openObject, orGone, type Reading, readingOf, tagsOf } from './read-object.ts'
-import { forgottenWarning } from './seaweedfs.ts'
-import { recordingSelection, selectionOf, selectionSettings } from './selection.ts'
-import { type Row, sideBySide } from './side-by-side.ts'
-import { createTally } from './tally.ts'
-import { listVersions, type Version } from './version-listing.ts'
+import { putObject, type WrittenObject } from './put-object.ts'
+import {
+  readCheckedBody,
+  headObject,
+  openObject,
+  ignoreMissingObject,
+  type ObjectReadOptions,
+  createReadOptions,
+  getObjectTags,
+} from './read-object.ts'
+import { warnAboutUnlistedObjects } from './seaweedfs.ts'
+import { recordingSelection, createKeyFilter, selectionSettings } from './selection.ts'
+import { type JoinedRow, mergeJoin } from './side-by-side.ts'
+import { createObjectTotals } from './tally.ts'
+import { listVersions, type ListedVersion } from './version-listing.ts'
 
 /** The state of one key in the source (`listed`), the base index (`known`) and the `copyTo` bucket (`copy`). */
-type Three = Row<{ listed: Listed; known: Versioned; copy: Version }>
+type KeyState = JoinedRow<{ listed: ListedBucketObject; known: VersionedEntry; copy: ListedVersion }>
 
-interface Work {
-  origin: Origin
-  copies: Copies
-  from: Bucket
-  there: Bucket
-  reading: Reading
+interface CopyJob {
+  origin: BucketAccess
+  copies: CopyBucket
+  from: BucketClient
+  there: BucketClient
+  reading: ObjectReadOptions
   context: DriverContext
-  omissions: Omissions
+  omissions: OmissionCollector
   count: { copied: number; bytes: number; marked: number; surplus: number }
 }
 
-export async function captureCopies(
-  origin: Origin,
-  copies: Copies,
+export async function backUpToCopyBucket(
+  origin: BucketAccess,
+  copies: CopyBucket,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-): Promise<Captured> {
+): Promise<BackupOutput> {
   return withBucket(origin, (from) =>
     withBucket(copies.origin, (there) => {
-      const reading = readingOf(origin.config, from, context.signal)
+      const reading = createReadOptions(origin.config, from, context.signal)
       const count = { copied: 0, bytes: 0, marked: 0, surplus: 0 }
-      return captureWith({ origin, copies, from, there, reading, context, count, omissions: createOmissions() }, request, sink)
+      return runCopyJob({ origin, copies, from, there, reading, context, count, omissions: createOmissions() }, request, sink)
     }),
   )
 }
 
-async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
+async function runCopyJob(work: CopyJob, request: BackupRequest, sink: ArtifactSink): Promise<BackupOutput> {
   const { origin, copies, from, there, context, count } = work
   const { config } = origin
   const time = new Date().toISOString()
-  const base = await baseEntries<Versioned>(request, 'at')
+  const base = await readBaseIndex<VersionedEntry>(request, 'at')
   const takes = recordingSelection(config, work.omissions)
-  const isSelected = selectionOf(config)
-  const rows = sideBySide({
-    listed: list(from, config, context),
+  const isSelected = createKeyFilter(config)
+  const rows = mergeJoin({
+    listed: listObjects(from, config, context),
     known: base.entries,
-    copy: latest(listVersions(there, { below: copies.below, prefix: config.prefix }, context)),
+    copy: filterCurrentVersions(listVersions(there, { below: copies.below, prefix: config.prefix }, context)),
   })
-  async function* selected(): AsyncGenerator<Three> {
+  async function* selected(): AsyncGenerator<KeyState> {
     for await (const row of rows) if (row.listed ? takes(row.key) : isSelected(row.key)) yield row
   }
-  const index = openPart(sink, INDEX, 'index')
-  const tally = createTally()
-  const partBytes = bytesOf(config.partSize)
-  const ahead = { width: config.concurrency, weight: ({ listed }: Three) => Math.min(listed?.size ?? 0, partBytes), most: 4 * partBytes }
+  const index = openPart(sink, INDEX_PART, 'index')
+  const tally = createObjectTotals()
+  const partBytes = parseSizeBytes(config.partSize)
+  const prefetch = {
+    width: config.concurrency,
+    weight: ({ listed }: KeyState) => Math.min(listed?.size ?? 0, partBytes),
+    most: 4 * partBytes,
+  }
   try {
-    for await (const entry of inOrder(selected(), ahead, (row) => take(work, row))) {
+    for await (const entry of mapOrdered(selected(), prefetch, (row) => syncObject(work, row))) {
       context.signal.throwIfAborted()
       if (entry) {
         tally.add(entry)
-        await index.write(Buffer.from(lineOf(entry)))
+        await index.write(Buffer.from(formatIndexLine(entry)))
       }
       context.onProgress({ phase: 'objects', parts: tally.objects, bytes: tally.bytes })
     }
@@ -88,12 +100,12 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
     return {
       artifacts: [artifact],
       consistency: { time, selection: selectionSettings(config) },
-      inventory: { objects: tally.facts(), copies: factsOfCopies(copies) },
+      inventory: { objects: tally.facts(), copies: describeCopyBucket(copies) },
       counts: { objects: tally.objects },
       sizeBytes: tally.bytes,
       storedBytes: artifact.storedBytes + count.bytes,
       fileCount: tally.objects,
-      warnings: [...base.warnings, ...warningsOf(work)],
+      warnings: [...base.warnings, ...collectWarnings(work)],
       omissions: work.omissions.list(),
     }
   } catch (error) {
@@ -102,51 +114,51 @@ async function captureWith(work: Work, request: CaptureRequest, sink: ArtifactSi
   }
 }
 
-function warningsOf({ count, from, there }: Work): string[] {
+function collectWarnings({ count, from, there }: CopyJob): string[] {
   return [
-    ...forgottenWarning(from),
+    ...warnAboutUnlistedObjects(from),
     ...(count.surplus > 0 ? [`${there.title} has ${count.surplus} objects that do not come from this source: they were not touched`] : []),
   ]
 }
 
 /** Yields the current version of each key, skipping keys whose current version is a delete marker. */
-async function* latest(versions: AsyncIterable<Version>): AsyncGenerator<Version> {
+async function* filterCurrentVersions(versions: AsyncIterable<ListedVersion>): AsyncGenerator<ListedVersion> {
   for await (const version of versions) if (version.latest && !version.deleted) yield version
 }
 
-async function take(work: Work, { key, listed, known, copy }: Three): Promise<Versioned | undefined> {
+async function syncObject(work: CopyJob, { key, listed, known, copy }: KeyState): Promise<VersionedEntry | undefined> {
   const { reading, count } = work
   if (!listed) {
-    if (copy && known) await mark(work, key)
+    if (copy && known) await addDeleteMarker(work, key)
     else if (copy) count.surplus += 1
     return undefined
   }
-  if (known && copy && isSame(known, listed) && copy.version === known.at.version) {
-    const tags = reading.tags ? await tagsOf(reading.bucket, key, known.version, reading.signal) : known.tags
+  if (known && copy && isUnchanged(known, listed) && copy.version === known.at.version) {
+    const tags = reading.tags ? await getObjectTags(reading.bucket, key, known.version, reading.signal) : known.tags
     if (isDeepStrictEqual(tags, known.tags)) return known
   }
-  const facts = await factsOfVersion(reading, key)
-  if (facts && copy && (await isCopy(work, facts, copy))) return { ...facts, at: { version: copy.version, etag: copy.etag } }
-  const made = facts && (await copyOne(work, facts))
-  if (!made) work.omissions.add(VANISHED, [key])
-  return made
+  const facts = await headObject(reading, key)
+  if (facts && copy && (await isAlreadyCopied(work, facts, copy))) return { ...facts, at: { version: copy.version, etag: copy.etag } }
+  const copied = facts && (await copyToBucket(work, facts))
+  if (!copied) work.omissions.add(VANISHED, [key])
+  return copied
 }
 
-const isSame = (entry: Facts, { size, etag, modified }: Listed): boolean =>
+const isUnchanged = (entry: BucketObjectInfo, { size, etag, modified }: ListedBucketObject): boolean =>
   entry.size === size && entry.etag === etag && entry.modified === modified
 
 /**
  * True if `copy` already equals the source object. It may come from an interrupted attempt, or from a recovery point whose index is
  * unreadable.
  */
-async function isCopy({ reading, copies, there }: Work, facts: Facts, copy: Version): Promise<boolean> {
+async function isAlreadyCopied({ reading, copies, there }: CopyJob, facts: BucketObjectInfo, copy: ListedVersion): Promise<boolean> {
   if (copy.size !== facts.size || copy.etag !== facts.etag) return false
-  const kept = await factsOfVersion({ ...reading, bucket: there }, copies.below + facts.key, copy.version)
-  const beside = (one: Facts | undefined) => [one?.headers, one?.metadata, one?.tags]
-  return isDeepStrictEqual(beside(kept), beside(facts))
+  const copyInfo = await headObject({ ...reading, bucket: there }, copies.below + facts.key, copy.version)
+  const attributesOf = (one: BucketObjectInfo | undefined) => [one?.headers, one?.metadata, one?.tags]
+  return isDeepStrictEqual(attributesOf(copyInfo), attributesOf(facts))
 }
 
-async function mark({ there, copies, count, context: { signal } }: Work, key: string): Promise<void> {
+async function addDeleteMarker({ there, copies, count, context: { signal } }: CopyJob, key: string): Promise<void> {
   const Key = copies.below + key
   await there.call('delete', Key, signal, () =>
     there.client.send(new DeleteObjectCommand({ Bucket: there.name, Key }), { abortSignal: signal }),
@@ -154,9 +166,9 @@ async function mark({ there, copies, count, context: { signal } }: Work, key: st
   count.marked += 1
 }
 
-async function copyOne(work: Work, facts: Facts): Promise<Versioned | undefined> {
+async function copyToBucket(work: CopyJob, facts: BucketObjectInfo): Promise<VersionedEntry | undefined> {
   const { origin, copies, there, count } = work
-  const copied = sameStore(origin, copies.origin) ? await byStore(work, facts) : await streamed(work, facts.key)
+  const copied = isSameStore(origin, copies.origin) ? await copyServerSide(work, facts) : await copyThroughWorker(work, facts.key)
   if (!copied) return undefined
   const { written, facts: now, blake3 } = copied
   if (written.version === undefined)
@@ -169,46 +181,47 @@ async function copyOne(work: Work, facts: Facts): Promise<Versioned | undefined>
   return { ...now, at: { version: written.version, etag: written.etag }, ...(blake3 !== undefined && { blake3 }) }
 }
 
-interface Copied {
-  written: Written
-  facts: Facts
+interface CopyResult {
+  written: WrittenObject
+  facts: BucketObjectInfo
   blake3?: string
 }
 
-async function byStore(work: Work, facts: Facts, tries = 3): Promise<Copied | undefined> {
+async function copyServerSide(work: CopyJob, facts: BucketObjectInfo, attemptsLeft = 3): Promise<CopyResult | undefined> {
   const { origin, copies, from, there, reading } = work
   const { signal } = work.context
-  const partBytes = bytesOf(origin.config.copyPartSize)
+  const partBytes = parseSizeBytes(origin.config.copyPartSize)
   const copying = { from, to: there, partBytes, tags: reading.tags, signal, onBytes: () => {} }
   const original = { key: facts.key, version: facts.version, etag: facts.etag }
   try {
-    const written = await orGone(copyObject(copying, original, copies.below + facts.key, facts))
+    const written = await ignoreMissingObject(copyObject(copying, original, copies.below + facts.key, facts))
     return written && { written, facts }
   } catch (error) {
     // The object was overwritten in the meantime, and the source bucket has no versioning.
-    if (tries <= 1 || !isOther(error)) throw error
-    const now = await factsOfVersion(reading, facts.key)
-    return now && byStore(work, now, tries - 1)
+    if (attemptsLeft <= 1 || !isPreconditionFailure(error)) throw error
+    const now = await headObject(reading, facts.key)
+    return now && copyServerSide(work, now, attemptsLeft - 1)
   }
 }
 
-const isOther = (error: unknown) => error instanceof HoldfastError && (error.cause as Error | undefined)?.name === 'PreconditionFailed'
+const isPreconditionFailure = (error: unknown) =>
+  error instanceof HoldfastError && (error.cause as Error | undefined)?.name === 'PreconditionFailed'
 
 /** Copies the current version of an object through this worker. Returns undefined if the object was deleted. */
-async function streamed(
-  { origin: { config }, copies, there, reading, context: { signal } }: Work,
+async function copyThroughWorker(
+  { origin: { config }, copies, there, reading, context: { signal } }: CopyJob,
   key: string,
-): Promise<Copied | undefined> {
+): Promise<CopyResult | undefined> {
   const object = await openObject(reading, key)
   if (!object) return undefined
   const hasher = new Blake3Hasher()
-  const body = digested(compared(object), hasher)
-  const writing = { bucket: there, partBytes: bytesOf(config.partSize), signal }
+  const body = hashChunks(readCheckedBody(object), hasher)
+  const writing = { bucket: there, partBytes: parseSizeBytes(config.partSize), signal }
   const written = await putObject(writing, copies.below + key, object.facts, body)
   return { written, facts: object.facts, blake3: hasher.digest('hex') }
 }
 
-async function* digested(body: AsyncIterable<Buffer>, hasher: Blake3Hasher): AsyncGenerator<Buffer> {
+async function* hashChunks(body: AsyncIterable<Buffer>, hasher: Blake3Hasher): AsyncGenerator<Buffer> {
   for await (const chunk of body) {
     hasher.update(chunk)
     yield chunk

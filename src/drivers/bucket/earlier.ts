@@ -1,8 +1,8 @@
 import { buffer } from 'node:stream/consumers'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import type { ArtifactSink, ArtifactSource, CaptureRequest } from '../driver.ts'
-import { entriesOf, lineOf, type Packed } from './entries.ts'
+import type { ArtifactSink, ArtifactSource, BackupRequest } from '../driver.ts'
+import { parseIndex, formatIndexLine, type PackedEntry } from './entries.ts'
 import { openPart, type PartWriter } from './part-writer.ts'
 
 /**
@@ -15,26 +15,26 @@ interface Checkpoint {
   previous?: Artifact
 }
 
-export interface Earlier {
+export interface ResumedPacks {
   packs: Artifact[]
-  entries: AsyncGenerator<Packed>
+  entries: AsyncGenerator<PackedEntry>
 }
 
 /**
  * Returns the packs that earlier attempts completed. The result is empty if the checkpoints are missing or corrupt, or if the worker has no
  * age identity. In that case all objects are packed again.
  */
-export async function earlierTry({ kept }: Pick<CaptureRequest, 'kept'>): Promise<Earlier> {
-  const found = kept ? await checkpointsOf(kept.source, kept.checkpoint).catch(unlessUnreadable) : []
-  return { packs: found.map(({ pack }) => pack), entries: entriesIn(kept?.source, found) }
+export async function loadResumedPacks({ kept }: Pick<BackupRequest, 'kept'>): Promise<ResumedPacks> {
+  const found = kept ? await readCheckpoints(kept.source, kept.checkpoint).catch(ignoreUnreadable) : []
+  return { packs: found.map(({ pack }) => pack), entries: readCheckpointEntries(kept?.source, found) }
 }
 
-function unlessUnreadable(error: unknown): Checkpoint[] {
+function ignoreUnreadable(error: unknown): Checkpoint[] {
   if (error instanceof HoldfastError && ['KEY_MISSING', 'NOT_FOUND', 'INTEGRITY'].includes(error.code)) return []
   throw error
 }
 
-async function checkpointsOf(source: ArtifactSource, newest: Artifact): Promise<Checkpoint[]> {
+async function readCheckpoints(source: ArtifactSource, newest: Artifact): Promise<Checkpoint[]> {
   const found: Checkpoint[] = []
   for (let next: Artifact | undefined = newest; next; ) {
     const checkpoint = JSON.parse((await buffer(await source.read(next))).toString()) as Checkpoint
@@ -44,26 +44,26 @@ async function checkpointsOf(source: ArtifactSource, newest: Artifact): Promise<
   return found
 }
 
-async function* entriesIn(source: ArtifactSource | undefined, found: Checkpoint[]): AsyncGenerator<Packed> {
-  if (source) for (const { entries } of found) yield* entriesOf<Packed>(await source.read(entries))
+async function* readCheckpointEntries(source: ArtifactSource | undefined, found: Checkpoint[]): AsyncGenerator<PackedEntry> {
+  if (source) for (const { entries } of found) yield* parseIndex<PackedEntry>(await source.read(entries))
 }
 
-export interface Keeper {
-  add(entry: Packed): Promise<void>
+export interface CheckpointWriter {
+  add(entry: PackedEntry): Promise<void>
   /** Writes the checkpoint for the added entries. Call it after their pack is stored. */
   close(pack: Artifact): Promise<void>
   abandon(why: unknown): Promise<void>
 }
 
 /** Creates a checkpoint writer, which does nothing if the request has no `keep` callback. */
-export function createKeeper(sink: ArtifactSink, { kept, keep }: Pick<CaptureRequest, 'kept' | 'keep'>): Keeper {
+export function createCheckpointWriter(sink: ArtifactSink, { kept, keep }: Pick<BackupRequest, 'kept' | 'keep'>): CheckpointWriter {
   let previous = kept?.checkpoint
   let open: PartWriter | undefined
   return {
     async add(entry) {
       if (!keep) return
       open ??= openPart(sink, `${entry.pack}.entries`, 'checkpoint')
-      await open.write(Buffer.from(lineOf(entry)))
+      await open.write(Buffer.from(formatIndexLine(entry)))
     },
     async close(pack) {
       const entries = await open?.end()

@@ -4,14 +4,14 @@ import { createInterface } from 'node:readline'
 import { HoldfastError } from '../../core/errors.ts'
 
 /** The attributes that the store keeps with an object's data. */
-export interface Kept {
+export interface ObjectAttributes {
   headers: Record<string, string>
   metadata: Record<string, string>
   tags: Record<string, string>
 }
 
 /** An object as reported by the store. */
-export interface Facts extends Kept {
+export interface BucketObjectInfo extends ObjectAttributes {
   key: string
   size: number
   etag: string
@@ -19,7 +19,7 @@ export interface Facts extends Kept {
   modified: string
 }
 
-export interface Packed extends Facts {
+export interface PackedEntry extends BucketObjectInfo {
   /** Name of the pack artifact that contains the object's data, starting at byte `offset`. */
   pack: string
   offset: number
@@ -27,23 +27,23 @@ export interface Packed extends Facts {
 }
 
 /** An object whose data is a version in the `copyTo` bucket. */
-export interface Versioned extends Facts {
+export interface VersionedEntry extends BucketObjectInfo {
   at: { version: string; etag: string }
   /** Set only if the data was copied through the worker. */
   blake3?: string
 }
 
-export type Entry = Packed | Versioned
+export type ObjectIndexEntry = PackedEntry | VersionedEntry
 
 /** Compares keys by their UTF-8 bytes, as S3 does. JavaScript's string comparison uses UTF-16 and sorts differently. */
 export function compareKeys(one: string, other: string): number {
   return one === other ? 0 : Buffer.compare(Buffer.from(one), Buffer.from(other))
 }
 
-export const lineOf = (entry: Facts): string => `${JSON.stringify(entry)}\n`
+export const formatIndexLine = (entry: BucketObjectInfo): string => `${JSON.stringify(entry)}\n`
 
 /** Parses an index stream. The entries are not validated against `T`. */
-export async function* entriesOf<T extends Facts = Entry>(stream: Readable): AsyncGenerator<T> {
+export async function* parseIndex<T extends BucketObjectInfo = ObjectIndexEntry>(stream: Readable): AsyncGenerator<T> {
   const lines = createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })
   // `readline` does not forward errors of its input stream.
   const broken = new Promise<never>((_, reject) => stream.once('error', reject))
@@ -53,7 +53,7 @@ export async function* entriesOf<T extends Facts = Entry>(stream: Readable): Asy
     for (;;) {
       const line = await Promise.race([next.next(), broken])
       if (line.done) break
-      yield parse<T>(line.value)
+      yield parseIndexLine<T>(line.value)
     }
     if (stream.errored) throw stream.errored
   } finally {
@@ -62,7 +62,7 @@ export async function* entriesOf<T extends Facts = Entry>(stream: Readable): Asy
   }
 }
 
-function parse<T>(line: string): T {
+function parseIndexLine<T>(line: string): T {
   try {
     return JSON.parse(line) as T
   } catch (error) {

@@ -7,51 +7,56 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
-import { packsOf } from './capture.ts'
-import type { Contents, Put } from './contents.ts'
-import { type Entry, entriesOf, lineOf, type Packed } from './entries.ts'
-import { damaged, fetchIndex, type Point } from './indexed.ts'
-import { createPool } from './pool.ts'
+import { getPacksByName } from './capture.ts'
+import type { ObjectSource, ObjectConsumer } from './contents.ts'
+import { type ObjectIndexEntry, parseIndex, formatIndexLine, type PackedEntry } from './entries.ts'
+import { corruptPointError, fetchIndex, type BucketRestoreInput } from './indexed.ts'
+import { createTaskPool } from './pool.ts'
 import { putObject } from './put-object.ts'
 
 /** Objects up to this size are buffered in memory and processed concurrently. */
-const SMALL = 1024 * 1024
-const WIDTH = 8
-const GATHERED = 4 * 1024 * 1024
+const MAX_BUFFERED_BYTES = 1024 * 1024
+const CONCURRENCY = 8
+const LIST_FLUSH_BYTES = 4 * 1024 * 1024
 
 /** Returns the object source for a recovery point that is stored in packs, including packs reused from earlier recovery points. */
-export function packedContents(point: Point): Contents {
+export function createPackSource(point: BucketRestoreInput): ObjectSource {
   return {
     fetchIndex: (path) => fetchIndex(point, path),
-    extract: (work, entries, put) => extract(point, work, entries, put),
+    extract: (work, entries, put) => extractObjects(point, work, entries, put),
     check: (work, entries) =>
-      extract(point, work, entries, async (_, body) => {
+      extractObjects(point, work, entries, async (_, body) => {
         for await (const _chunk of body) point.context.signal.throwIfAborted()
       }),
     write: (work, entries, { below, ...writing }) =>
-      extract(point, work, entries, async (entry, body) => {
+      extractObjects(point, work, entries, async (entry, body) => {
         await putObject(writing, below + entry.key, entry, body)
       }),
   }
 }
 
 /** Passes each object to `put`. `entries` must be in index order. `workDir` holds temporary lists and is removed afterwards. */
-async function extract(point: Point, work: string, entries: AsyncIterable<Entry>, put: Put): Promise<void> {
+async function extractObjects(
+  point: BucketRestoreInput,
+  workDir: string,
+  entries: AsyncIterable<ObjectIndexEntry>,
+  put: ObjectConsumer,
+): Promise<void> {
   try {
-    await splitByPack(point.manifest, entries, work)
-    for (const [name, artifact] of packsOf(point.manifest)) {
-      const wanted = join(work, name)
-      const stream = createReadStream(wanted)
-      if (!(await exists(stream))) continue
-      await unpack(point, new PackReader(await point.source.read(artifact), name), entriesOf<Packed>(stream), put)
-      await rm(wanted)
+    await splitByPack(point.manifest, entries, workDir)
+    for (const [name, artifact] of getPacksByName(point.manifest)) {
+      const listFile = join(workDir, name)
+      const stream = createReadStream(listFile)
+      if (!(await canOpen(stream))) continue
+      await unpack(point, new PackReader(await point.source.read(artifact), name), parseIndex<PackedEntry>(stream), put)
+      await rm(listFile)
     }
   } finally {
-    await rm(work, { recursive: true, force: true })
+    await rm(workDir, { recursive: true, force: true })
   }
 }
 
-function exists(stream: ReturnType<typeof createReadStream>): Promise<boolean> {
+function canOpen(stream: ReturnType<typeof createReadStream>): Promise<boolean> {
   return new Promise((resolve, reject) => {
     stream.once('open', () => resolve(true))
     stream.once('error', (error: NodeJS.ErrnoException) => (error.code === 'ENOENT' ? resolve(false) : reject(error)))
@@ -62,41 +67,46 @@ function exists(stream: ReturnType<typeof createReadStream>): Promise<boolean> {
  * Writes one list of entries per pack. The index of an incremental backup alternates between packs, but the entries of each pack are in
  * offset order.
  */
-async function splitByPack(manifest: Manifest, entries: AsyncIterable<Entry>, work: string): Promise<void> {
-  await rm(work, { recursive: true, force: true })
-  await mkdir(work, { recursive: true, mode: 0o700 })
+async function splitByPack(manifest: Manifest, entries: AsyncIterable<ObjectIndexEntry>, workDir: string): Promise<void> {
+  await rm(workDir, { recursive: true, force: true })
+  await mkdir(workDir, { recursive: true, mode: 0o700 })
   const lists = new Map<string, string[]>()
   let gathered = 0
   const flush = async () => {
-    for (const [name, lines] of lists) await appendFile(join(work, name), lines.join(''))
+    for (const [name, lines] of lists) await appendFile(join(workDir, name), lines.join(''))
     lists.clear()
     gathered = 0
   }
   for await (const entry of entries) {
-    if (!('pack' in entry)) throw damaged(manifest, `names no pack for ${entry.key}`)
-    const line = lineOf(entry)
+    if (!('pack' in entry)) throw corruptPointError(manifest, `names no pack for ${entry.key}`)
+    const line = formatIndexLine(entry)
     const list = lists.get(entry.pack) ?? []
     list.push(line)
     lists.set(entry.pack, list)
     gathered += line.length
-    if (gathered >= GATHERED) await flush()
+    if (gathered >= LIST_FLUSH_BYTES) await flush()
   }
   await flush()
 }
 
-async function unpack({ context, manifest }: Point, pack: PackReader, wanted: AsyncIterable<Packed>, put: Put): Promise<void> {
-  const pool = createPool(WIDTH)
+async function unpack(
+  { context, manifest }: BucketRestoreInput,
+  pack: PackReader,
+  entries: AsyncIterable<PackedEntry>,
+  put: ObjectConsumer,
+): Promise<void> {
+  const pool = createTaskPool(CONCURRENCY)
   let objects = 0
   let bytes = 0
   try {
-    for await (const entry of wanted) {
+    for await (const entry of entries) {
       context.signal.throwIfAborted()
       await pack.skipTo(entry.offset)
-      const body = checked(manifest, entry, pack.take(entry.size))
-      if (entry.size > SMALL) await put(entry, body)
+      const body = checkDigest(manifest, entry, pack.take(entry.size))
+      if (entry.size > MAX_BUFFERED_BYTES) await put(entry, body)
       else {
         const whole = await buffer(body)
-        await pool.run(() => put(entry, one(whole)))
+        await pool.run(() => put(entry, toSingleChunk(whole)))
       }
       objects += 1
       bytes += entry.size
@@ -110,17 +120,17 @@ async function unpack({ context, manifest }: Point, pack: PackReader, wanted: As
   }
 }
 
-async function* one(bytes: Buffer): AsyncGenerator<Buffer> {
+async function* toSingleChunk(bytes: Buffer): AsyncGenerator<Buffer> {
   if (bytes.length > 0) yield bytes
 }
 
-async function* checked(manifest: Manifest, { key, blake3 }: Packed, body: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
+async function* checkDigest(manifest: Manifest, { key, blake3 }: PackedEntry, body: AsyncIterable<Buffer>): AsyncGenerator<Buffer> {
   const hasher = new Blake3Hasher()
   for await (const chunk of body) {
     hasher.update(chunk)
     yield chunk
   }
-  if (hasher.digest('hex') !== blake3) throw damaged(manifest, `has other bytes for ${key} than its index says`)
+  if (hasher.digest('hex') !== blake3) throw corruptPointError(manifest, `has other bytes for ${key} than its index says`)
 }
 
 class PackReader {

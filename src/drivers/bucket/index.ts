@@ -1,20 +1,20 @@
 /** The driver for S3-compatible buckets. A recovery point has an index of all keys, and stores only the objects that its base lacks. */
-import { removeOwnFolder } from '../common/own-folder.ts'
-import { requireOneMoment } from '../common/one-moment.ts'
-import type { DriverWiring, SourceDriver } from '../driver.ts'
-import { capture } from './capture.ts'
-import type { Origin } from './client.ts'
+import { removeMarkedDir } from '../common/own-folder.ts'
+import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import { backUpBucket } from './capture.ts'
+import type { BucketAccess } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { diff } from './difference.ts'
-import { createLive } from './live.ts'
+import { diffBucket } from './difference.ts'
+import { createInPlaceRestore } from './live.ts'
 import { preflight } from './preflight.ts'
 import { restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
 
-export const createDriver = async (config: BucketSourceConfig, wiring: DriverWiring): Promise<SourceDriver> =>
-  createBucket({ config, wiring })
+export const createDriver = async (config: BucketSourceConfig, wiring: DriverDependencies): Promise<SourceDriver> =>
+  createBucketDriver({ config, wiring })
 
-export function createBucket(origin: Origin): SourceDriver {
+export function createBucketDriver(origin: BucketAccess): SourceDriver {
   return {
     kind: 'bucket',
     capabilities: {
@@ -26,14 +26,14 @@ export function createBucket(origin: Origin): SourceDriver {
       choices: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(origin, context),
-    capture: (context, request, sink) => capture(origin, context, request, sink),
+    capture: (context, request, sink) => backUpBucket(origin, context, request, sink),
     async restore(context, manifest, source, { dir, to, promote = false, choice }) {
-      requireOneMoment('a backup of a bucket', manifest, to)
+      rejectPointInTimeTarget('a backup of a bucket', manifest, to)
       return restoreScratch(origin, { manifest, source, context }, { dir, promote, ...(choice && { choice }) })
     },
     verify: (context, manifest, target, options) => verify(origin, context, manifest, target, options),
-    destroy: ({ dir }) => removeOwnFolder(dir),
-    live: createLive(origin),
-    diff: (manifest, choice, looking) => diff(origin, manifest, choice, looking),
+    destroy: ({ dir }) => removeMarkedDir(dir),
+    live: createInPlaceRestore(origin),
+    diff: (manifest, choice, looking) => diffBucket(origin, manifest, choice, looking),
   }
 }

@@ -3,25 +3,25 @@
  * prefix.
  */
 import { HoldfastError } from '../../core/errors.ts'
-import type { RestoreChoice } from '../driver.ts'
-import type { Origin } from './client.ts'
-import type { Entry } from './entries.ts'
+import type { DriverRestoreOptions } from '../driver.ts'
+import type { BucketAccess } from './client.ts'
+import type { ObjectIndexEntry } from './entries.ts'
 
-export interface Destination {
-  origin: Origin
+export interface BucketDestination {
+  origin: BucketAccess
   /** Prefix that is added to every key. */
   below: string
-  mode: NonNullable<RestoreChoice['mode']>
+  mode: NonNullable<DriverRestoreOptions['mode']>
 }
 
 /** The S3 limit. */
-const LONGEST_KEY = 1024
+const MAX_KEY_BYTES = 1024
 
 /** Parses `into` as `bucket` or `bucket/prefix/`, and applies the default mode. Bucket names cannot contain a slash. */
-export function destinationOf(origin: Origin, { into, mode, parts }: RestoreChoice): Destination {
+export function resolveDestination(origin: BucketAccess, { into, mode, parts }: DriverRestoreOptions): BucketDestination {
   // A partial restore keeps the other objects, and a full restore deletes them. Another destination must be empty by default, because the
   // safety backup does not cover it.
-  const usual = into !== undefined ? 'empty' : parts ? 'upsert' : 'replace'
+  const defaultMode = into !== undefined ? 'empty' : parts ? 'upsert' : 'replace'
   const [name = '', ...rest] = (into ?? origin.config.bucket).split('/')
   if (name.length < 3)
     throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {
@@ -31,7 +31,7 @@ export function destinationOf(origin: Origin, { into, mode, parts }: RestoreChoi
   return {
     origin: { ...origin, config: { ...origin.config, bucket: name } },
     below: rest.join('/'),
-    mode: mode ?? usual,
+    mode: mode ?? defaultMode,
   }
 }
 
@@ -39,16 +39,16 @@ export function destinationOf(origin: Origin, { into, mode, parts }: RestoreChoi
  * Returns the location whose fingerprint the operator must confirm. This is the destination, except in mode `empty`, which replaces nothing
  * and uses the source bucket.
  */
-export function targetOf(origin: Origin, choice: RestoreChoice): Pick<Destination, 'origin' | 'below'> {
-  const { origin: there, below, mode } = destinationOf(origin, choice)
-  return choice.into === undefined || mode === 'empty' ? { origin, below: '' } : { origin: there, below }
+export function getConfirmationTarget(origin: BucketAccess, choice: DriverRestoreOptions): Pick<BucketDestination, 'origin' | 'below'> {
+  const { origin: destination, below, mode } = resolveDestination(origin, choice)
+  return choice.into === undefined || mode === 'empty' ? { origin, below: '' } : { origin: destination, below }
 }
 
-export function requireShort({ below }: Destination, { key }: Pick<Entry, 'key'>): void {
-  if (Buffer.byteLength(below) + Buffer.byteLength(key) <= LONGEST_KEY) return
+export function requireValidKeyLength({ below }: BucketDestination, { key }: Pick<ObjectIndexEntry, 'key'>): void {
+  if (Buffer.byteLength(below) + Buffer.byteLength(key) <= MAX_KEY_BYTES) return
   throw new HoldfastError(
     'INPUT_INVALID',
-    `Cannot restore ${JSON.stringify(key)} below ${JSON.stringify(below)}: its key would be longer than ${LONGEST_KEY} bytes`,
+    `Cannot restore ${JSON.stringify(key)} below ${JSON.stringify(below)}: its key would be longer than ${MAX_KEY_BYTES} bytes`,
     {
       object: key,
       next: 'choose a shorter prefix with --into, or another bucket',

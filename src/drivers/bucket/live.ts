@@ -5,29 +5,29 @@
 import { join } from 'node:path'
 import { recordedSelection } from './selection.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { type Asked, requireConfirmed } from '../common/confirm.ts'
-import { makeOwnFolder, removeOwnFolder } from '../common/own-folder.ts'
-import type { Filling, LiveRestore, RestoreChoice } from '../driver.ts'
-import { fingerprintOf, type Origin, withBucket } from './client.ts'
-import type { Contents } from './contents.ts'
-import { contentsOf } from './contents-of.ts'
-import { entriesIn } from './indexed.ts'
-import { destinationOf, requireShort, targetOf } from './into.ts'
-import { indexIn } from './places.ts'
-import { putBack, requireEmpty } from './put-back.ts'
-import { picksOf } from './selection.ts'
-import { requireNoPoints } from './spared.ts'
+import { type ConfirmationPrompt, requireConfirmed } from '../common/confirm.ts'
+import { createMarkedDir, removeMarkedDir } from '../common/own-folder.ts'
+import type { InPlaceCommitContext, InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
+import { getBucketFingerprint, type BucketAccess, withBucket } from './client.ts'
+import type { ObjectSource } from './contents.ts'
+import { openObjectSource } from './contents-of.ts'
+import { readIndexFile } from './indexed.ts'
+import { resolveDestination, requireValidKeyLength, getConfirmationTarget } from './into.ts'
+import { getIndexPath } from './places.ts'
+import { applyRestore, requireEmpty } from './put-back.ts'
+import { createRequestedKeys } from './selection.ts'
+import { requireUnprotectedDestination } from './spared.ts'
 
-export function createLive(origin: Origin): LiveRestore {
-  const fingerprint = (choice: RestoreChoice = {}) => {
-    const { origin: there, below } = targetOf(origin, choice)
-    return withBucket(there, (bucket) => fingerprintOf(there, bucket, below))
+export function createInPlaceRestore(origin: BucketAccess): InPlaceRestore {
+  const fingerprint = (choice: DriverRestoreOptions = {}) => {
+    const { origin: target, below } = getConfirmationTarget(origin, choice)
+    return withBucket(target, (bucket) => getBucketFingerprint(target, bucket, below))
   }
-  const asked = async (choice: RestoreChoice): Promise<Asked> => {
-    const { origin: there, below } = targetOf(origin, choice)
+  const describeConfirmation = async (choice: DriverRestoreOptions): Promise<ConfirmationPrompt> => {
+    const { origin: target, below } = getConfirmationTarget(origin, choice)
     return {
       fingerprint: await fingerprint(choice),
-      target: `the live bucket ${there.config.bucket}${below && ` below ${below}`} has`,
+      target: `the live bucket ${target.config.bucket}${below && ` below ${below}`} has`,
       meaning: 'this is the bucket to replace',
     }
   }
@@ -35,14 +35,14 @@ export function createLive(origin: Origin): LiveRestore {
     fingerprint,
     async check(manifest, confirm, choice = {}, looking) {
       const context = looking?.context ?? { signal: new AbortController().signal, onProgress: () => {} }
-      await requireNoPoints(origin, choice, context)
-      requireConfirmed(manifest, confirm, await asked(choice))
+      await requireUnprotectedDestination(origin, choice, context)
+      requireConfirmed(manifest, confirm, await describeConfirmation(choice))
       await requireEmpty(origin, choice, context)
     },
     async restoreAside(context, manifest, source, place) {
-      if (!place) throw noFolder(origin)
+      if (!place) throw missingWorkDirError(origin)
       try {
-        await readThrough(origin, contentsOf(origin, { manifest, source, context }), place)
+        await checkBeforeWriting(origin, openObjectSource(origin, { manifest, source, context }), place)
       } catch (error) {
         throw context.signal.aborted
           ? new HoldfastError('CANCELLED', 'reading the recovery point was cancelled', {
@@ -51,17 +51,24 @@ export function createLive(origin: Origin): LiveRestore {
             })
           : error
       } finally {
-        await removeOwnFolder(place.dir)
+        await removeMarkedDir(place.dir)
       }
       return { database: place.choice.into ?? origin.config.bucket, bytes: manifest.sizeBytes }
     },
-    async swap(manifest, confirm, _oid, filling?: Filling) {
-      if (!filling) throw noFolder(origin)
+    async swap(manifest, confirm, _oid, filling?: InPlaceCommitContext) {
+      if (!filling) throw missingWorkDirError(origin)
       const { context, dir, choice, source } = filling
-      requireConfirmed(manifest, confirm, await asked(choice))
+      requireConfirmed(manifest, confirm, await describeConfirmation(choice))
       try {
-        await makeOwnFolder(dir)
-        return await putBack(origin, contentsOf(origin, { manifest, source, context }), context, dir, choice, recordedSelection(manifest))
+        await createMarkedDir(dir)
+        return await applyRestore(
+          origin,
+          openObjectSource(origin, { manifest, source, context }),
+          context,
+          dir,
+          choice,
+          recordedSelection(manifest),
+        )
       } catch (error) {
         throw context.signal.aborted
           ? new HoldfastError('CANCELLED', `the restore into ${origin.config.bucket} was cancelled`, {
@@ -71,10 +78,10 @@ export function createLive(origin: Origin): LiveRestore {
             })
           : error
       } finally {
-        await removeOwnFolder(dir)
+        await removeMarkedDir(dir)
       }
     },
-    removeAside: async (_manifest, place) => place && removeOwnFolder(place.dir),
+    removeAside: async (_manifest, place) => place && removeMarkedDir(place.dir),
   }
 }
 
@@ -82,14 +89,18 @@ export function createLive(origin: Origin): LiveRestore {
  * Checks that all selected objects can be restored. A bucket cannot be staged and renamed, so corruption must be detected before the first
  * write.
  */
-async function readThrough(origin: Origin, contents: Contents, { dir, choice }: { dir: string; choice: RestoreChoice }): Promise<void> {
-  await makeOwnFolder(dir)
-  await contents.fetchIndex(indexIn(dir))
-  const [picks, to] = [picksOf(choice.parts), destinationOf(origin, choice)]
+async function checkBeforeWriting(
+  origin: BucketAccess,
+  contents: ObjectSource,
+  { dir, choice }: { dir: string; choice: DriverRestoreOptions },
+): Promise<void> {
+  await createMarkedDir(dir)
+  await contents.fetchIndex(getIndexPath(dir))
+  const [picks, to] = [createRequestedKeys(choice.parts), resolveDestination(origin, choice)]
   async function* chosen() {
-    for await (const entry of entriesIn(indexIn(dir))) {
+    for await (const entry of readIndexFile(getIndexPath(dir))) {
       if (!picks.takes(entry.key)) continue
-      requireShort(to, entry)
+      requireValidKeyLength(to, entry)
       yield entry
     }
     picks.requireAll()
@@ -97,5 +108,5 @@ async function readThrough(origin: Origin, contents: Contents, { dir, choice }: 
   await contents.check(join(dir, 'lists'), chosen())
 }
 
-const noFolder = ({ wiring }: Origin) =>
+const missingWorkDirError = ({ wiring }: BucketAccess) =>
   new HoldfastError('UNEXPECTED', 'a restore into a bucket needs a folder for its lists', { object: wiring.source })

@@ -2,29 +2,29 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Artifact } from '../../core/records.ts'
 import type { ArtifactSink } from '../driver.ts'
-import type { Keeper } from './earlier.ts'
-import type { Packed } from './entries.ts'
+import type { CheckpointWriter } from './earlier.ts'
+import type { PackedEntry } from './entries.ts'
 import { openPart, type PartWriter } from './part-writer.ts'
-import { compared, type OpenObject } from './read-object.ts'
+import { readCheckedBody, type OpenObject } from './read-object.ts'
 
-export interface Packs {
+export interface PackWriter {
   /** The completed packs. After `end`, this includes the last one. */
   artifacts: Artifact[]
-  add(object: OpenObject): Promise<Packed>
+  add(object: OpenObject): Promise<PackedEntry>
   end(): Promise<void>
   abandon(why: unknown): Promise<void>
 }
 
-export interface PacksOptions {
+export interface PackWriterOptions {
   /** ID of the recovery point. It is part of each pack name, because later recovery points list reused packs along with their own. */
   id: string
   packBytes: number
   /** Number of packs from earlier attempts. Numbering continues after it. */
   before: number
-  keeper: Keeper
+  keeper: CheckpointWriter
 }
 
-export function createPacks(sink: ArtifactSink, { id, packBytes, before, keeper }: PacksOptions): Packs {
+export function createPackWriter(sink: ArtifactSink, { id, packBytes, before, keeper }: PackWriterOptions): PackWriter {
   const artifacts: Artifact[] = []
   let open: { name: string; writer: PartWriter; bytes: number } | undefined
   let number = before
@@ -47,7 +47,7 @@ export function createPacks(sink: ArtifactSink, { id, packBytes, before, keeper 
         open = { name, writer: openPart(sink, name, 'pack'), bytes: 0 }
       }
       const { name: pack, bytes: offset, writer } = open
-      const blake3 = await copy(object, writer)
+      const blake3 = await appendAndHash(object, writer)
       open.bytes += object.facts.size
       const entry = { ...object.facts, pack, offset, blake3 }
       await keeper.add(entry)
@@ -61,9 +61,9 @@ export function createPacks(sink: ArtifactSink, { id, packBytes, before, keeper 
   }
 }
 
-async function copy(object: OpenObject, writer: PartWriter): Promise<string> {
+async function appendAndHash(object: OpenObject, writer: PartWriter): Promise<string> {
   const content = new Blake3Hasher()
-  for await (const chunk of compared(object)) {
+  for await (const chunk of readCheckedBody(object)) {
     content.update(chunk)
     await writer.write(chunk)
   }

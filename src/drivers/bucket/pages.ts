@@ -1,27 +1,27 @@
 import { ListObjectsV2Command } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
-import type { Bucket } from './client.ts'
+import type { BucketClient } from './client.ts'
 
-export interface Listed {
+export interface ListedBucketObject {
   key: string
   size: number
   etag: string
   modified: string
 }
 
-export interface Page {
-  objects: Listed[]
+export interface ListingPage {
+  objects: ListedBucketObject[]
   /** Common prefixes up to the next slash. Empty unless the request has a delimiter. */
   folders: string[]
   isLast: boolean
 }
 
 /** Yields the pages of a `ListObjectsV2` listing in the order that the store returns them. */
-export async function* pagesOf(
-  { call, client, name }: Bucket,
+export async function* listPages(
+  { call, client, name }: BucketClient,
   { prefix, delimiter }: { prefix: string; delimiter?: '/' },
   { signal }: DriverContext,
-): AsyncGenerator<Page> {
+): AsyncGenerator<ListingPage> {
   let token: string | undefined
   do {
     const page = await call('list', prefix || 'all keys', signal, () =>
@@ -40,17 +40,17 @@ export async function* pagesOf(
     token = page.IsTruncated ? page.NextContinuationToken : undefined
     yield {
       objects: (page.Contents ?? []).map(({ Key = '', Size = 0, ETag = '', LastModified }) => ({
-        ...{ key: keyOf(page, Key), size: Size, etag: plainTag(ETag) },
+        ...{ key: decodeKey(page, Key), size: Size, etag: unquoteEtag(ETag) },
         modified: LastModified?.toISOString() ?? '',
       })),
-      folders: (page.CommonPrefixes ?? []).map(({ Prefix = '' }) => keyOf(page, Prefix)),
+      folders: (page.CommonPrefixes ?? []).map(({ Prefix = '' }) => decodeKey(page, Prefix)),
       isLast: token === undefined,
     }
   } while (token !== undefined)
 }
 
 /** Decodes a key if the response is URL-encoded. */
-export const keyOf = ({ EncodingType }: { EncodingType?: string | undefined }, key: string): string =>
+export const decodeKey = ({ EncodingType }: { EncodingType?: string | undefined }, key: string): string =>
   EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
 
-export const plainTag = (etag: string): string => etag.replaceAll('"', '')
+export const unquoteEtag = (etag: string): string => etag.replaceAll('"', '')

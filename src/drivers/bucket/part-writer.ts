@@ -11,7 +11,7 @@ export interface PartWriter {
   abandon(why: unknown): Promise<void>
 }
 
-const GATHERED = 256 * 1024
+const WRITE_BUFFER_BYTES = 256 * 1024
 
 export function openPart(sink: ArtifactSink, part: string, role: string): PartWriter {
   const stream = new PassThrough({ highWaterMark: 1024 * 1024 })
@@ -34,7 +34,7 @@ export function openPart(sink: ArtifactSink, part: string, role: string): PartWr
     async write(piece) {
       waiting.push(piece)
       bytes += piece.length
-      if (bytes >= GATHERED) await flush()
+      if (bytes >= WRITE_BUFFER_BYTES) await flush()
     },
     async end() {
       if (bytes > 0) await flush()

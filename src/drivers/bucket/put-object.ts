@@ -7,43 +7,52 @@ import {
   PutObjectCommand,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
-import { crc32Of } from '../../storage/crc.ts'
-import { MOST_PARTS } from '../../storage/s3-copy.ts'
-import type { Bucket } from './client.ts'
-import type { Facts, Kept } from './entries.ts'
-import { plainTag } from './listing.ts'
+import { computeCrc32 } from '../../storage/crc.ts'
+import { MAX_S3_PARTS } from '../../storage/s3-copy.ts'
+import type { BucketClient } from './client.ts'
+import type { BucketObjectInfo, ObjectAttributes } from './entries.ts'
+import { unquoteEtag } from './listing.ts'
 
-export interface Writing {
-  bucket: Bucket
+export interface ObjectWriteOptions {
+  bucket: BucketClient
   partBytes: number
   signal: AbortSignal
 }
 
 /** The ETag and version ID that the store assigned. */
-export interface Written {
+export interface WrittenObject {
   etag: string
   version: string | undefined
 }
 
-export async function putObject(writing: Writing, key: string, entry: Facts, body: AsyncIterable<Buffer>): Promise<Written> {
+export async function putObject(
+  writing: ObjectWriteOptions,
+  key: string,
+  entry: BucketObjectInfo,
+  body: AsyncIterable<Buffer>,
+): Promise<WrittenObject> {
   const { bucket, partBytes, signal } = writing
   if (entry.size > partBytes) return putParts(writing, key, entry, body)
   const whole = await buffer(body)
   const { ETag = '', VersionId } = await bucket.call('write', key, signal, () =>
     bucket.client.send(
       new PutObjectCommand({
-        ...keptOf(bucket, key, entry),
+        ...toRequestAttributes(bucket, key, entry),
         Body: whole,
         ContentLength: whole.length,
-        ChecksumCRC32: crc32Of(whole),
+        ChecksumCRC32: computeCrc32(whole),
       }),
       { abortSignal: signal },
     ),
   )
-  return { etag: plainTag(ETag), version: VersionId }
+  return { etag: unquoteEtag(ETag), version: VersionId }
 }
 
-export function keptOf({ name }: Bucket, key: string, { headers: { Expires, ...headers }, metadata, tags }: Kept) {
+export function toRequestAttributes(
+  { name }: BucketClient,
+  key: string,
+  { headers: { Expires, ...headers }, metadata, tags }: ObjectAttributes,
+) {
   const tagging = new URLSearchParams(tags).toString()
   return {
     Bucket: name,
@@ -55,17 +64,24 @@ export function keptOf({ name }: Bucket, key: string, { headers: { Expires, ...h
   }
 }
 
-async function putParts({ bucket, partBytes, signal }: Writing, key: string, entry: Facts, body: AsyncIterable<Buffer>): Promise<Written> {
+async function putParts(
+  { bucket, partBytes, signal }: ObjectWriteOptions,
+  key: string,
+  entry: BucketObjectInfo,
+  body: AsyncIterable<Buffer>,
+): Promise<WrittenObject> {
   const { client, call } = bucket
   const { UploadId } = await call('start an upload of', key, signal, () =>
-    client.send(new CreateMultipartUploadCommand({ ...keptOf(bucket, key, entry), ChecksumAlgorithm: 'CRC32' }), { abortSignal: signal }),
+    client.send(new CreateMultipartUploadCommand({ ...toRequestAttributes(bucket, key, entry), ChecksumAlgorithm: 'CRC32' }), {
+      abortSignal: signal,
+    }),
   )
   const at = { Bucket: bucket.name, Key: key, UploadId }
   try {
     const Parts: { ETag: string | undefined; ChecksumCRC32: string; PartNumber: number }[] = []
-    for await (const part of inPieces(body, Math.max(partBytes, Math.ceil(entry.size / MOST_PARTS)))) {
+    for await (const part of splitIntoParts(body, Math.max(partBytes, Math.ceil(entry.size / MAX_S3_PARTS)))) {
       const PartNumber = Parts.length + 1
-      const ChecksumCRC32 = crc32Of(part)
+      const ChecksumCRC32 = computeCrc32(part)
       const { ETag } = await call(`write part ${PartNumber} of`, key, signal, () =>
         client.send(new UploadPartCommand({ ...at, PartNumber, Body: part, ContentLength: part.length, ChecksumCRC32 }), {
           abortSignal: signal,
@@ -76,7 +92,7 @@ async function putParts({ bucket, partBytes, signal }: Writing, key: string, ent
     const { ETag = '', VersionId } = await call('complete', key, signal, () =>
       client.send(new CompleteMultipartUploadCommand({ ...at, MultipartUpload: { Parts } })),
     )
-    return { etag: plainTag(ETag), version: VersionId }
+    return { etag: unquoteEtag(ETag), version: VersionId }
   } catch (error) {
     // The parts of an incomplete upload occupy storage until the upload is aborted.
     await client.send(new AbortMultipartUploadCommand(at)).catch(() => {})
@@ -84,7 +100,7 @@ async function putParts({ bucket, partBytes, signal }: Writing, key: string, ent
   }
 }
 
-async function* inPieces(body: AsyncIterable<Buffer>, bytes: number): AsyncGenerator<Buffer> {
+async function* splitIntoParts(body: AsyncIterable<Buffer>, bytes: number): AsyncGenerator<Buffer> {
   let parts: Buffer[] = []
   let have = 0
   for await (const chunk of body) {

@@ -9,27 +9,27 @@ import {
   HeadObjectCommand,
 } from '@aws-sdk/client-s3'
 import { HoldfastError } from '../../core/errors.ts'
-import type { Bucket } from './client.ts'
+import type { BucketClient } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import type { Facts } from './entries.ts'
-import { plainTag } from './pages.ts'
+import type { BucketObjectInfo } from './entries.ts'
+import { unquoteEtag } from './pages.ts'
 
 export interface OpenObject {
-  facts: Facts
+  facts: BucketObjectInfo
   /** The expected MD5 of the body, if the ETag provides one. */
   md5: string | undefined
   body: AsyncIterable<Buffer>
 }
 
-export interface Reading {
-  bucket: Bucket
+export interface ObjectReadOptions {
+  bucket: BucketClient
   tags: boolean
   /** If true, ETags are not treated as MD5 sums, even if they have that format. */
   opaque: boolean
   signal: AbortSignal
 }
 
-export const readingOf = ({ tags, etags }: BucketSourceConfig, bucket: Bucket, signal: AbortSignal): Reading => ({
+export const createReadOptions = ({ tags, etags }: BucketSourceConfig, bucket: BucketClient, signal: AbortSignal): ObjectReadOptions => ({
   bucket,
   tags,
   opaque: etags === 'opaque',
@@ -37,37 +37,46 @@ export const readingOf = ({ tags, etags }: BucketSourceConfig, bucket: Bucket, s
 })
 
 /** Opens the given version, or the current one by default. Returns undefined if it no longer exists. */
-export async function openObject(reading: Reading, key: string, version?: string): Promise<OpenObject | undefined> {
+export async function openObject(reading: ObjectReadOptions, key: string, version?: string): Promise<OpenObject | undefined> {
   const { bucket, tags, opaque, signal } = reading
-  const answer = await get(bucket, key, signal, { ...(version !== undefined && { VersionId: version }) })
+  const answer = await getObject(bucket, key, signal, { ...(version !== undefined && { VersionId: version }) })
   if (!answer) return undefined
-  const facts = factsOf(key, answer)
-  if (tags) facts.tags = await tagsOf(bucket, key, facts.version, signal)
-  return { facts, md5: opaque ? undefined : md5Of(answer), body: wholeBody(bucket, answer, facts, signal) }
+  const facts = toObjectInfo(key, answer)
+  if (tags) facts.tags = await getObjectTags(bucket, key, facts.version, signal)
+  return { facts, md5: opaque ? undefined : getMd5FromEtag(answer), body: readResumableBody(bucket, answer, facts, signal) }
 }
 
-type Which = Pick<GetObjectCommandInput, 'VersionId' | 'Range' | 'IfMatch'>
+type GetConditions = Pick<GetObjectCommandInput, 'VersionId' | 'Range' | 'IfMatch'>
 
-async function get(bucket: Bucket, key: string, signal: AbortSignal, which: Which): Promise<GetObjectCommandOutput | undefined> {
-  return orGone(
+async function getObject(
+  bucket: BucketClient,
+  key: string,
+  signal: AbortSignal,
+  conditions: GetConditions,
+): Promise<GetObjectCommandOutput | undefined> {
+  return ignoreMissingObject(
     bucket.call('read', key, signal, () =>
-      bucket.client.send(new GetObjectCommand({ Bucket: bucket.name, Key: key, ...which }), { abortSignal: signal }),
+      bucket.client.send(new GetObjectCommand({ Bucket: bucket.name, Key: key, ...conditions }), { abortSignal: signal }),
     ),
   )
 }
 
 /** Returns the size, ETag and attributes of a version without reading its body, or undefined if it does not exist. */
-export async function factsOfVersion({ bucket, tags, signal }: Reading, key: string, version?: string): Promise<Facts | undefined> {
-  const which = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
-  const answer = await orGone(
-    bucket.call('look at', key, signal, () => bucket.client.send(new HeadObjectCommand(which), { abortSignal: signal })),
+export async function headObject(
+  { bucket, tags, signal }: ObjectReadOptions,
+  key: string,
+  version?: string,
+): Promise<BucketObjectInfo | undefined> {
+  const request = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
+  const answer = await ignoreMissingObject(
+    bucket.call('look at', key, signal, () => bucket.client.send(new HeadObjectCommand(request), { abortSignal: signal })),
   )
   if (!answer) return undefined
-  return { ...factsOf(key, answer), tags: tags ? await tagsOf(bucket, key, version, signal) : {} }
+  return { ...toObjectInfo(key, answer), tags: tags ? await getObjectTags(bucket, key, version, signal) : {} }
 }
 
 /** Yields the body. Throws INTEGRITY after the last chunk if the body does not match the MD5 from the ETag. */
-export async function* compared({ facts: { key }, md5, body }: OpenObject): AsyncGenerator<Buffer> {
+export async function* readCheckedBody({ facts: { key }, md5, body }: OpenObject): AsyncGenerator<Buffer> {
   const hash = md5 === undefined ? undefined : createHash('md5')
   for await (const chunk of body) {
     hash?.update(chunk)
@@ -83,7 +92,7 @@ export async function* compared({ facts: { key }, md5, body }: OpenObject): Asyn
 }
 
 /** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
-export async function orGone<T>(answer: Promise<T>): Promise<T | undefined> {
+export async function ignoreMissingObject<T>(answer: Promise<T>): Promise<T | undefined> {
   try {
     return await answer
   } catch (error) {
@@ -101,16 +110,16 @@ const HEADERS = [
   'ContentLanguage',
   'WebsiteRedirectLocation',
 ] as const
-type Answer = Partial<Record<(typeof HEADERS)[number], string>> &
+type ObjectResponse = Partial<Record<(typeof HEADERS)[number], string>> &
   Pick<GetObjectCommandOutput, 'ContentLength' | 'ETag' | 'VersionId' | 'LastModified' | 'Metadata' | 'ExpiresString'>
 
-export function factsOf(key: string, answer: Answer): Facts {
+export function toObjectInfo(key: string, answer: ObjectResponse): BucketObjectInfo {
   const headers = Object.fromEntries(HEADERS.flatMap((name) => (answer[name] ? [[name, answer[name]]] : [])))
   const { ContentLength = 0, ETag = '', VersionId, LastModified, Metadata = {}, ExpiresString } = answer
   return {
     key,
     size: ContentLength,
-    etag: plainTag(ETag),
+    etag: unquoteEtag(ETag),
     ...(VersionId !== undefined && VersionId !== 'null' && { version: VersionId }),
     modified: LastModified?.toISOString() ?? '',
     headers: { ...headers, ...(ExpiresString && { Expires: ExpiresString }) },
@@ -119,53 +128,53 @@ export function factsOf(key: string, answer: Answer): Facts {
   }
 }
 
-export async function tagsOf(
-  bucket: Bucket,
+export async function getObjectTags(
+  bucket: BucketClient,
   key: string,
   version: string | undefined,
   signal: AbortSignal | undefined,
 ): Promise<Record<string, string>> {
-  const of = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
-  const answer = await orGone(
+  const request = { Bucket: bucket.name, Key: key, ...(version !== undefined && { VersionId: version }) }
+  const answer = await ignoreMissingObject(
     bucket.call('read the tags of', key, signal, () =>
-      bucket.client.send(new GetObjectTaggingCommand(of), signal ? { abortSignal: signal } : {}),
+      bucket.client.send(new GetObjectTaggingCommand(request), signal ? { abortSignal: signal } : {}),
     ),
   )
   return Object.fromEntries((answer?.TagSet ?? []).map(({ Key = '', Value = '' }) => [Key, Value]))
 }
 
 /** Returns the ETag if it is an MD5 sum. It is not one for SSE-KMS, SSE-C or multipart uploads. */
-function md5Of({ ETag = '', ServerSideEncryption, SSECustomerAlgorithm }: GetObjectCommandOutput): string | undefined {
-  const etag = plainTag(ETag)
+function getMd5FromEtag({ ETag = '', ServerSideEncryption, SSECustomerAlgorithm }: GetObjectCommandOutput): string | undefined {
+  const etag = unquoteEtag(ETag)
   const plain = SSECustomerAlgorithm === undefined && (ServerSideEncryption === undefined || ServerSideEncryption === 'AES256')
   return plain && /^[0-9a-f]{32}$/.test(etag) ? etag : undefined
 }
 
-async function* wholeBody(
-  bucket: Bucket,
+async function* readResumableBody(
+  bucket: BucketClient,
   first: GetObjectCommandOutput,
-  { key, size, etag, version }: Facts,
+  { key, size, etag, version }: BucketObjectInfo,
   signal: AbortSignal,
 ): AsyncGenerator<Buffer> {
-  const tries = bucket.begin(`read ${key}`, signal)
-  const of = { IfMatch: `"${etag}"`, ...(version !== undefined && { VersionId: version }) }
+  const retries = bucket.begin(`read ${key}`, signal)
+  const conditions = { IfMatch: `"${etag}"`, ...(version !== undefined && { VersionId: version }) }
   let offset = 0
   for (
     let answer: GetObjectCommandOutput | undefined = first;
     ;
-    answer = await get(bucket, key, signal, { ...of, Range: `bytes=${offset}-` })
+    answer = await getObject(bucket, key, signal, { ...conditions, Range: `bytes=${offset}-` })
   ) {
     try {
       for await (const chunk of (answer?.Body ?? []) as Readable) {
         offset += chunk.length
-        tries.progressed()
+        retries.progressed()
         yield chunk
       }
       if (offset === size) return
       throw new Error(`it ended after ${offset} of ${size} bytes`)
     } catch (error) {
       if (answer === undefined || offset > size) throw error
-      await tries.failed(bucket.problem(error, 'read', key))
+      await retries.failed(bucket.problem(error, 'read', key))
     } finally {
       ;(answer?.Body as Readable | undefined)?.destroy()
     }

@@ -1,62 +1,68 @@
 import { GetBucketReplicationCommand, HeadObjectCommand } from '@aws-sdk/client-s3'
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import { messageOf } from '../../core/errors.ts'
-import type { Preflight } from '../driver.ts'
-import { type Bucket, type Origin, withBucket } from './client.ts'
+import type { PreflightResult } from '../driver.ts'
+import { type BucketClient, type BucketAccess, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import type { Listed } from './listing.ts'
-import { orGone } from './read-object.ts'
+import type { ListedBucketObject } from './listing.ts'
+import { ignoreMissingObject } from './read-object.ts'
 
-type Findings = Preflight['findings']
-const SAMPLED = 20
+type Findings = PreflightResult['findings']
+const REPLICATION_SAMPLE_SIZE = 20
 
 /** Collects the newest objects that are old enough to have been replicated. */
-export function createNewest({ replication }: BucketSourceConfig) {
-  const until = replication ? new Date(Date.now() - seconds(replication.within) * 1000).toISOString() : ''
-  let objects: Listed[] = []
+export function createReplicationSampler({ replication }: BucketSourceConfig) {
+  const until = replication ? new Date(Date.now() - parseDurationSeconds(replication.within) * 1000).toISOString() : ''
+  let objects: ListedBucketObject[] = []
   return {
-    add(one: Listed) {
+    add(one: ListedBucketObject) {
       if (one.modified > until) return
       objects.push(one)
-      if (objects.length > 10 * SAMPLED) objects = newestOf(objects)
+      if (objects.length > 10 * REPLICATION_SAMPLE_SIZE) objects = selectNewest(objects)
     },
     get objects() {
-      return newestOf(objects)
+      return selectNewest(objects)
     },
   }
 }
 
-const newestOf = (objects: Listed[]): Listed[] => objects.sort((a, b) => (a.modified < b.modified ? 1 : -1)).slice(0, SAMPLED)
+const selectNewest = (objects: ListedBucketObject[]): ListedBucketObject[] =>
+  objects.sort((a, b) => (a.modified < b.modified ? 1 : -1)).slice(0, REPLICATION_SAMPLE_SIZE)
 
 /** Checks that the store's own replication has an enabled rule, and that the sampled objects have reached its destination. */
-export async function replicationFindings(origin: Origin, bucket: Bucket, sample: Listed[], signal: AbortSignal): Promise<Findings> {
+export async function checkReplication(
+  origin: BucketAccess,
+  bucket: BucketClient,
+  sample: ListedBucketObject[],
+  signal: AbortSignal,
+): Promise<Findings> {
   const { replication } = origin.config
   if (!replication) return []
-  const { within, ...there } = replication
-  const own = Object.fromEntries(Object.entries(there).filter(([, value]) => value !== undefined))
+  const { within, ...target } = replication
+  const own = Object.fromEntries(Object.entries(target).filter(([, value]) => value !== undefined))
   const destination = { ...origin, config: { ...origin.config, ...own } }
   const next = 'check the replication of the bucket: its rules, its role and its failed objects'
   const finding = (name: string, detail: string, ok: boolean) => ({ name, ok, required: false, detail, ...(!ok && { next }) })
-  const rules = await rulesTo(bucket, there.bucket, signal).catch(messageOf)
+  const rules = await countReplicationRules(bucket, target.bucket, signal).catch(messageOf)
   const configured =
     typeof rules === 'string'
       ? finding('replication', `Cannot read the replication rules of ${bucket.title}: ${rules}`, false)
-      : finding('replication', `${rules} enabled rules replicate ${bucket.title} to ${there.bucket}`, rules > 0)
-  const late = await missing(destination, sample, signal).catch(messageOf)
+      : finding('replication', `${rules} enabled rules replicate ${bucket.title} to ${target.bucket}`, rules > 0)
+  const late = await findUnreplicatedKeys(destination, sample, signal).catch(messageOf)
   const keepsUp =
     typeof late === 'string'
-      ? finding('replication keeps up', `${there.bucket} does not answer: ${late}`, false)
-      : finding('replication keeps up', describe(late, sample.length, within), late.length === 0)
+      ? finding('replication keeps up', `${target.bucket} does not answer: ${late}`, false)
+      : finding('replication keeps up', describeReplicationLag(late, sample.length, within), late.length === 0)
   return [configured, keepsUp]
 }
 
-const describe = (late: string[], asked: number, within: string): string =>
+const describeReplicationLag = (late: string[], sampleSize: number, within: string): string =>
   late.length === 0
-    ? `the newest ${asked} objects that are older than ${within} have arrived`
-    : `${late.length} of ${asked} objects have not arrived after ${within}: ${late.slice(0, 3).join(', ')}`
+    ? `the newest ${sampleSize} objects that are older than ${within} have arrived`
+    : `${late.length} of ${sampleSize} objects have not arrived after ${within}: ${late.slice(0, 3).join(', ')}`
 
-async function rulesTo(bucket: Bucket, to: string, signal: AbortSignal): Promise<number> {
-  const answer = await orGone(
+async function countReplicationRules(bucket: BucketClient, to: string, signal: AbortSignal): Promise<number> {
+  const answer = await ignoreMissingObject(
     bucket.call('read the replication of', bucket.name, signal, () =>
       bucket.client.send(new GetBucketReplicationCommand({ Bucket: bucket.name }), { abortSignal: signal }),
     ),
@@ -69,11 +75,11 @@ async function rulesTo(bucket: Bucket, to: string, signal: AbortSignal): Promise
  * Returns the sampled keys that are missing at the destination or differ in size. ETags are not compared, because replication may change
  * them.
  */
-function missing(destination: Origin, sample: Listed[], signal: AbortSignal): Promise<string[]> {
+function findUnreplicatedKeys(destination: BucketAccess, sample: ListedBucketObject[], signal: AbortSignal): Promise<string[]> {
   return withBucket(destination, async (bucket) => {
     const late: string[] = []
     for (const { key, size } of sample) {
-      const found = await orGone(
+      const found = await ignoreMissingObject(
         bucket.call('look at', key, signal, () =>
           bucket.client.send(new HeadObjectCommand({ Bucket: bucket.name, Key: key }), { abortSignal: signal }),
         ),

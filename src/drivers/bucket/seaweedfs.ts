@@ -1,13 +1,13 @@
 import type { Readable } from 'node:stream'
 import { GetObjectCommand } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
-import type { Bucket } from './client.ts'
+import type { BucketClient } from './client.ts'
 import { compareKeys } from './entries.ts'
-import { type Listed, type Page, pagesOf, plainTag } from './pages.ts'
-import { orGone } from './read-object.ts'
+import { type ListedBucketObject, type ListingPage, listPages, unquoteEtag } from './pages.ts'
+import { ignoreMissingObject } from './read-object.ts'
 
 /** SeaweedFS may have more keys after a page of this size, even if it marks the page as the last one. */
-const FULL = 1000
+const FULL_PAGE_SIZE = 1000
 
 /**
  * Lists a SeaweedFS bucket in byte order.
@@ -18,86 +18,99 @@ const FULL = 1000
  *
  * @param first - The first page of the listing, if the caller has already fetched it.
  */
-export async function* byFolder(bucket: Bucket, prefix: string, context: DriverContext, first?: Page): AsyncGenerator<Listed[]> {
-  const page: Page | undefined = first ?? (await pagesOf(bucket, { prefix }, context).next()).value
+export async function* listSeaweedFs(
+  bucket: BucketClient,
+  prefix: string,
+  context: DriverContext,
+  first?: ListingPage,
+): AsyncGenerator<ListedBucketObject[]> {
+  const page: ListingPage | undefined = first ?? (await listPages(bucket, { prefix }, context).next()).value
   if (!page) return
-  if (page.isLast && page.objects.length < FULL) {
-    const names = page.objects.flatMap(({ key }) => beginningsOf(key, prefix, /\//g))
-    return yield inOrder(await withForgotten(bucket, page.objects, names, context))
+  if (page.isLast && page.objects.length < FULL_PAGE_SIZE) {
+    const names = page.objects.flatMap(({ key }) => getKeyPrefixes(key, prefix, /\//g))
+    return yield sortByKey(await addUnlistedObjects(bucket, page.objects, names, context))
   }
-  const { objects, folders } = await folderOf(bucket, prefix, context)
+  const { objects, folders } = await listDirectory(bucket, prefix, context)
   const known = new Map(objects.map((one) => [one.key, one]))
-  let ready: Listed[] = []
-  for (const { key } of inOrder([...objects, ...folders.map((folder) => ({ key: folder }))])) {
+  let ready: ListedBucketObject[] = []
+  for (const { key } of sortByKey([...objects, ...folders.map((folder) => ({ key: folder }))])) {
     const object = known.get(key)
     if (object) ready.push(object)
     else {
       yield ready
       ready = []
-      yield* byFolder(bucket, key, context)
+      yield* listSeaweedFs(bucket, key, context)
     }
   }
   yield ready
 }
 
-async function folderOf(bucket: Bucket, prefix: string, context: DriverContext): Promise<{ objects: Listed[]; folders: string[] }> {
-  const objects = new Map<string, Listed>()
+async function listDirectory(
+  bucket: BucketClient,
+  prefix: string,
+  context: DriverContext,
+): Promise<{ objects: ListedBucketObject[]; folders: string[] }> {
+  const objects = new Map<string, ListedBucketObject>()
   const folders = new Set<string>()
   const names: string[] = []
-  for await (const page of pagesOf(bucket, { prefix, delimiter: '/' }, context)) {
+  for await (const page of listPages(bucket, { prefix, delimiter: '/' }, context)) {
     for (const one of page.objects) objects.set(one.key, one)
     for (const one of page.folders) folders.add(one)
     // At a page boundary, also probe the prefixes of the last key that end before a character from space to slash. Such a key can sort
     // before the name under which SeaweedFS stores the versions of that prefix.
-    const last = inOrder([...page.objects, ...page.folders.map((key) => ({ key }))]).at(-1)
-    if (!page.isLast && last) names.push(...beginningsOf(last.key, prefix, /[ -/]/g))
+    const last = sortByKey([...page.objects, ...page.folders.map((key) => ({ key }))]).at(-1)
+    if (!page.isLast && last) names.push(...getKeyPrefixes(last.key, prefix, /[ -/]/g))
   }
   names.push(...[...folders].map((folder) => folder.slice(0, -1)))
-  return { objects: await withForgotten(bucket, [...objects.values()], names, context), folders: [...folders] }
+  return { objects: await addUnlistedObjects(bucket, [...objects.values()], names, context), folders: [...folders] }
 }
 
 /** Returns the prefixes of `key` that end before each match of `separator`. For `a/b.c` and a slash, the result is `['a']`. */
-function beginningsOf(key: string, prefix: string, at: RegExp): string[] {
-  const ends = [...key.slice(prefix.length).matchAll(at)].map(({ index }) => prefix.length + index)
+function getKeyPrefixes(key: string, prefix: string, separator: RegExp): string[] {
+  const ends = [...key.slice(prefix.length).matchAll(separator)].map(({ index }) => prefix.length + index)
   return ends.filter((end) => end > prefix.length).map((end) => key.slice(0, end))
 }
 
-const AT_ONCE = 8
+const PROBE_CONCURRENCY = 8
 
 /** Returns `objects`, plus the keys in `names` that exist but were not listed. */
-async function withForgotten(
-  bucket: Bucket,
-  objects: readonly Listed[],
+async function addUnlistedObjects(
+  bucket: BucketClient,
+  objects: readonly ListedBucketObject[],
   names: readonly string[],
   context: DriverContext,
-): Promise<Listed[]> {
+): Promise<ListedBucketObject[]> {
   const known = new Set(objects.map(({ key }) => key))
-  const asked = [...new Set(names)].filter((name) => !known.has(name))
-  const forgotten: Listed[] = []
-  for (let next = 0; next < asked.length; next += AT_ONCE) {
-    const found = await Promise.all(asked.slice(next, next + AT_ONCE).map((key) => lookAt(bucket, key, context)))
-    forgotten.push(...found.filter((one) => one !== undefined))
+  const candidates = [...new Set(names)].filter((name) => !known.has(name))
+  const unlisted: ListedBucketObject[] = []
+  for (let next = 0; next < candidates.length; next += PROBE_CONCURRENCY) {
+    const found = await Promise.all(candidates.slice(next, next + PROBE_CONCURRENCY).map((key) => probeObject(bucket, key, context)))
+    unlisted.push(...found.filter((one) => one !== undefined))
   }
-  bucket.forgotten.count += forgotten.length
-  bucket.forgotten.first ??= forgotten[0]?.key
-  return [...objects, ...forgotten]
+  bucket.forgotten.count += unlisted.length
+  bucket.forgotten.first ??= unlisted[0]?.key
+  return [...objects, ...unlisted]
 }
 
 /** Uses GET, because some SeaweedFS versions answer HEAD with "not found" for these keys. A response without an ETag is a directory. */
-async function lookAt({ call, client, name }: Bucket, key: string, { signal }: DriverContext): Promise<Listed | undefined> {
-  const found = await orGone(
+async function probeObject(
+  { call, client, name }: BucketClient,
+  key: string,
+  { signal }: DriverContext,
+): Promise<ListedBucketObject | undefined> {
+  const found = await ignoreMissingObject(
     call('look at', key, signal, () => client.send(new GetObjectCommand({ Bucket: name, Key: key }), { abortSignal: signal })),
   )
   ;(found?.Body as Readable | undefined)?.destroy()
   if (!found?.ETag || found.ETag === '""') return undefined
   const { ContentLength: size = 0, ETag, LastModified } = found
-  return { key, size, etag: plainTag(ETag), modified: LastModified?.toISOString() ?? '' }
+  return { key, size, etag: unquoteEtag(ETag), modified: LastModified?.toISOString() ?? '' }
 }
 
-const inOrder = <T extends { key: string }>(keyed: readonly T[]): T[] => [...keyed].sort((one, other) => compareKeys(one.key, other.key))
+const sortByKey = <T extends { key: string }>(keyed: readonly T[]): T[] => [...keyed].sort((one, other) => compareKeys(one.key, other.key))
 
 /** Returns a warning if the store omitted objects from its listing. */
-export const forgottenWarning = ({ title, forgotten: { count, first } }: Bucket): string[] =>
+export const warnAboutUnlistedObjects = ({ title, forgotten: { count, first } }: BucketClient): string[] =>
   count === 0
     ? []
     : [

@@ -1,10 +1,10 @@
 import { type ListObjectVersionsCommandOutput, ListObjectVersionsCommand } from '@aws-sdk/client-s3'
 import type { DriverContext } from '../driver.ts'
-import type { Bucket } from './client.ts'
+import type { BucketClient } from './client.ts'
 import { compareKeys } from './entries.ts'
-import { keyOf, type Listed, type Place, plainTag, requireOrder } from './listing.ts'
+import { decodeKey, type ListedBucketObject, type KeyRange, unquoteEtag, requireKeyOrder } from './listing.ts'
 
-export interface Version extends Listed {
+export interface ListedVersion extends ListedBucketObject {
   version: string
   latest: boolean
   /** True for a delete marker, which has no data and no ETag. */
@@ -12,10 +12,14 @@ export interface Version extends Listed {
 }
 
 /** Yields all versions, including delete markers, in key order and newest first within each key. */
-export async function* listVersions(bucket: Bucket, { below = '', prefix }: Place, context: DriverContext): AsyncGenerator<Version> {
+export async function* listVersions(
+  bucket: BucketClient,
+  { below = '', prefix }: KeyRange,
+  context: DriverContext,
+): AsyncGenerator<ListedVersion> {
   const { signal, onProgress } = context
   let marker: { KeyMarker?: string; VersionIdMarker?: string } | undefined = {}
-  let before: string | undefined
+  let previousKey: string | undefined
   let parts = 0
   while (marker) {
     const from: { KeyMarker?: string; VersionIdMarker?: string } = marker
@@ -24,33 +28,33 @@ export async function* listVersions(bucket: Bucket, { below = '', prefix }: Plac
         abortSignal: signal,
       }),
     )
-    for (const { key, ...version } of versionsOn(page)) {
-      if (key !== before) requireOrder(bucket, before, key)
-      before = key
+    for (const { key, ...version } of mergePageVersions(page)) {
+      if (key !== previousKey) requireKeyOrder(bucket, previousKey, key)
+      previousKey = key
       parts += 1
       yield { ...version, key: key.slice(below.length) }
     }
     onProgress({ phase: 'list versions', parts })
-    marker = page.IsTruncated ? nextOf(page) : undefined
+    marker = page.IsTruncated ? getNextMarker(page) : undefined
   }
 }
 
-const nextOf = (page: ListObjectVersionsCommandOutput) => ({
-  KeyMarker: keyOf(page, page.NextKeyMarker ?? ''),
+const getNextMarker = (page: ListObjectVersionsCommandOutput) => ({
+  KeyMarker: decodeKey(page, page.NextKeyMarker ?? ''),
   ...(page.NextVersionIdMarker && { VersionIdMarker: page.NextVersionIdMarker }),
 })
 
 /** Merges the versions and delete markers of a page, which S3 returns as two sorted lists. */
-function versionsOn(page: ListObjectVersionsCommandOutput): Version[] {
+function mergePageVersions(page: ListObjectVersionsCommandOutput): ListedVersion[] {
   const { Versions = [], DeleteMarkers = [] } = page
   const common = ({ Key = '', VersionId = '', LastModified, IsLatest = false }: (typeof DeleteMarkers)[number]) => ({
-    key: keyOf(page, Key),
+    key: decodeKey(page, Key),
     version: VersionId,
     modified: LastModified?.toISOString() ?? '',
     latest: IsLatest,
   })
   const all = [
-    ...Versions.map((one) => ({ ...common(one), size: one.Size ?? 0, etag: plainTag(one.ETag ?? ''), deleted: false })),
+    ...Versions.map((one) => ({ ...common(one), size: one.Size ?? 0, etag: unquoteEtag(one.ETag ?? ''), deleted: false })),
     ...DeleteMarkers.map((one) => ({ ...common(one), size: 0, etag: '', deleted: true })),
   ]
   return all.sort(
@@ -59,8 +63,8 @@ function versionsOn(page: ListObjectVersionsCommandOutput): Version[] {
   )
 }
 
-export async function* byKey(versions: AsyncIterable<Version>) {
-  let open: { key: string; versions: Map<string, Version> } | undefined
+export async function* groupVersionsByKey(versions: AsyncIterable<ListedVersion>) {
+  let open: { key: string; versions: Map<string, ListedVersion> } | undefined
   for await (const version of versions) {
     if (open && open.key !== version.key) yield open
     if (open?.key !== version.key) open = { key: version.key, versions: new Map() }

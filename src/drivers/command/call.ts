@@ -1,44 +1,51 @@
 /** Runs the commands of a `command` source with its environment and timeout, redacts secrets, and parses their output. */
 import { HoldfastError } from '../../core/errors.ts'
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunResult } from '../../process/run.ts'
-import type { DriverWiring } from '../driver.ts'
+import type { DriverDependencies } from '../driver.ts'
 import type { CommandSourceConfig } from './config.ts'
 
-export type Step = keyof CommandSourceConfig['commands']
+export type CommandStep = keyof CommandSourceConfig['commands']
 
 /** Values that a command receives as `HOLDFAST_*` environment variables. */
-export interface Told {
+export interface CommandVariables {
   target: 'scratch' | 'live'
   dir?: string
   point?: string
   depth?: 'restore' | 'full'
 }
 
-export interface Caller {
+export interface CommandRunner {
   readonly config: CommandSourceConfig
   readonly source: string
   /** Builds the command for a configured step or an explicit argument list. Returns undefined if the step is not configured. */
-  command(step: Step | readonly string[], told: Told): Promise<Command | undefined>
+  command(step: CommandStep | readonly string[], variables: CommandVariables): Promise<Command | undefined>
   /**
    * Runs a command to completion. Returns undefined if the step is not configured. Throws on a non-zero exit code, unless `accept` lists
    * it.
    */
-  call(step: Step | readonly string[], told: Told, options: { signal?: AbortSignal; accept?: number[] }): Promise<RunResult | undefined>
+  call(
+    step: CommandStep | readonly string[],
+    variables: CommandVariables,
+    options: { signal?: AbortSignal; accept?: number[] },
+  ): Promise<RunResult | undefined>
   /** Runs `act` with a signal that also aborts after the source's `timeout`, and then throws PROCESS_TIMEOUT. */
-  withinTime<T>(step: Step, signal: AbortSignal, act: (signal: AbortSignal) => Promise<T>): Promise<T>
+  withinTime<T>(step: CommandStep, signal: AbortSignal, act: (signal: AbortSignal) => Promise<T>): Promise<T>
   /** Returns the error with the values of `env` redacted. */
   clean(error: unknown): Promise<unknown>
 }
 
-export function createCaller(config: CommandSourceConfig, { source, secret }: Pick<DriverWiring, 'source' | 'secret'>): Caller {
+export function createCommandRunner(
+  config: CommandSourceConfig,
+  { source, secret }: Pick<DriverDependencies, 'source' | 'secret'>,
+): CommandRunner {
   const secrets = async () =>
     Object.fromEntries(await Promise.all(Object.entries(config.env).map(async ([name, ref]) => [name, await secret(ref)] as const)))
-  const command: Caller['command'] = async (step, told) => {
+  const command: CommandRunner['command'] = async (step, variables) => {
     const [program, ...args] = (typeof step === 'string' ? config.commands[step] : step) ?? []
     if (program === undefined) return undefined
-    const { target, dir, point, depth } = told
+    const { target, dir, point, depth } = variables
     const env = {
       ...(await secrets()),
       HOLDFAST_SOURCE: source,
@@ -49,34 +56,34 @@ export function createCaller(config: CommandSourceConfig, { source, secret }: Pi
     }
     return { program, args, env, ...(config.osUser !== undefined && { user: config.osUser }) }
   }
-  const clean = async (error: unknown) => withoutValues(error, Object.values(await secrets().catch(() => ({}))))
+  const clean = async (error: unknown) => redactError(error, Object.values(await secrets().catch(() => ({}))))
   return {
     config,
     source,
     command,
     clean,
-    async call(step, told, { signal, accept }) {
-      const made = await command(step, told)
-      if (!made) return undefined
-      const timeoutMs = seconds(config.timeout) * 1000
+    async call(step, variables, { signal, accept }) {
+      const resolved = await command(step, variables)
+      if (!resolved) return undefined
+      const timeoutMs = parseDurationSeconds(config.timeout) * 1000
       try {
-        const result = await run(made, {
+        const result = await run(resolved, {
           timeoutMs,
           mustProgress: true,
           maxOutputBytes: 4 * 1024 * 1024,
           ...(signal && { signal }),
           ...(accept && { accept }),
         })
-        const hide = hider(Object.values(await secrets()))
+        const hide = createRedactor(Object.values(await secrets()))
         return { ...result, stdout: hide(result.stdout), stderr: hide(result.stderr) }
       } catch (error) {
         throw await clean(error)
       }
     },
     async withinTime(step, signal, act) {
-      const late = AbortSignal.timeout(seconds(config.timeout) * 1000)
-      return act(AbortSignal.any([signal, late])).catch(async (error: unknown) => {
-        if (!signal.aborted && late.aborted)
+      const timeout = AbortSignal.timeout(parseDurationSeconds(config.timeout) * 1000)
+      return act(AbortSignal.any([signal, timeout])).catch(async (error: unknown) => {
+        if (!signal.aborted && timeout.aborted)
           throw new HoldfastError('PROCESS_TIMEOUT', `${step} of ${source} did not finish within ${config.timeout}`, {
             object: source,
             next: 'find out what it waited for, or raise timeout of the source',
@@ -91,14 +98,14 @@ export function createCaller(config: CommandSourceConfig, { source, secret }: Pi
  * Replaces secret values, which commands may echo, for example in an error about a wrong password. Values of up to 3 characters are not
  * replaced.
  */
-const hider =
+const createRedactor =
   (values: readonly string[]) =>
   (text: string): string =>
     values.filter((value) => value.length > 3).reduce((rest, value) => rest.replaceAll(value, '***'), text)
 
-function withoutValues(error: unknown, values: readonly string[]): unknown {
+function redactError(error: unknown, values: readonly string[]): unknown {
   if (!(error instanceof HoldfastError) || values.length === 0) return error
-  const hide = hider(values)
+  const hide = createRedactor(values)
   const details = JSON.parse(JSON.stringify(error.details), (_, value: unknown) =>
     typeof value === 'string' ? hide(value) : value,
   ) as Record<string, unknown>

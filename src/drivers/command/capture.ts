@@ -6,24 +6,29 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import type { Caller } from './call.ts'
-import { countsIn } from './lines.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import type { CommandRunner } from './call.ts'
+import { parseCounts } from './lines.ts'
 
-export async function capture(caller: Caller, context: DriverContext, { id }: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
+export async function backUpWithCommand(
+  runner: CommandRunner,
+  context: DriverContext,
+  { id }: BackupRequest,
+  sink: ArtifactSink,
+): Promise<BackupOutput> {
   const { signal } = context
-  const told = { target: 'live', point: id } as const
+  const variables = { target: 'live', point: id } as const
   const counts = async () => {
     context.onProgress({ phase: 'counts' })
-    return countsIn((await caller.call('counts', told, { signal }))?.stdout ?? '')
+    return parseCounts((await runner.call('counts', variables, { signal }))?.stdout ?? '')
   }
   try {
     const before = await counts()
     const time = new Date().toISOString()
     context.onProgress({ phase: 'capture' })
-    const artifact = await caller.withinTime('capture', signal, (limited) => store(caller, limited, id, sink))
+    const artifact = await runner.withinTime('capture', signal, (limited) => storeOutput(runner, limited, id, sink))
     const bytes = artifact.plainBytes ?? 0
-    const { facts, moved } = spanned(before, await counts())
+    const { facts, moved } = toCountRanges(before, await counts())
     return {
       artifacts: [artifact],
       consistency: { time },
@@ -37,14 +42,14 @@ export async function capture(caller: Caller, context: DriverContext, { id }: Ca
       ],
     }
   } catch (error) {
-    throw orCancelled(error, signal, `the capture of ${caller.source}`, caller.source)
+    throw orCancelled(error, signal, `the capture of ${runner.source}`, runner.source)
   }
 }
 
-async function store(caller: Caller, signal: AbortSignal, id: string, sink: ArtifactSink): Promise<Artifact> {
-  const command = await caller.command('capture', { target: 'live', point: id })
+async function storeOutput(runner: CommandRunner, signal: AbortSignal, id: string, sink: ArtifactSink): Promise<Artifact> {
+  const command = await runner.command('capture', { target: 'live', point: id })
   if (!command)
-    throw new HoldfastError('CONFIG_INVALID', `Cannot back up ${caller.source}: it has no capture command`, { object: caller.source })
+    throw new HoldfastError('CONFIG_INVALID', `Cannot back up ${runner.source}: it has no capture command`, { object: runner.source })
   const chain = startChain([command], { signal })
   try {
     return await sink.storeStream({ part: 'data', role: 'data', required: true, stream: chain.stdout })
@@ -66,7 +71,7 @@ async function store(caller: Caller, signal: AbortSignal, id: string, sink: Arti
  * Records the counts from before and after the backup. A count that changed becomes a range, because the backup may contain any value in
  * between.
  */
-function spanned(before: Record<string, string>, after: Record<string, string>): { facts: Inventory; moved: string[] } {
+function toCountRanges(before: Record<string, string>, after: Record<string, string>): { facts: Inventory; moved: string[] } {
   const names = Object.keys({ ...before, ...after })
   if (names.length === 0) return { facts: {}, moved: [] }
   const moved = names.filter((name) => before[name] !== after[name])

@@ -1,6 +1,12 @@
 /** Configuration schema of the `command` driver. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, stallTimeoutOf, verifyWith } from '../../config/schema/every-source.ts'
+import {
+  checkNameSchema,
+  commonSourceFields,
+  buildSchedulesSchema,
+  buildStallTimeoutSchema,
+  buildVerifySchema,
+} from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const program = z
@@ -10,11 +16,11 @@ const program = z
 /** Schema of a source with `driver: command`, which is backed up, restored and verified by user-supplied commands. */
 export const commandSource = z.strictObject({
   driver: z.literal('command'),
-  ...everySource,
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(
     z.strictObject({
-      name: assertionName,
+      name: checkNameSchema,
       run: program.describe('command that checks the restored store, with the same environment as verify: exit code 0 if all is well'),
     }),
   ),
@@ -48,7 +54,7 @@ export const commandSource = z.strictObject({
     .describe('more environment variables for all commands'),
   timeout: duration.default('6h').describe('how long each command may take'),
   // A healthy command may wait for a remote system without output, CPU time or I/O.
-  stallTimeout: stallTimeoutOf('6h'),
+  stallTimeout: buildStallTimeoutSchema('6h'),
   osUser: z.string().optional().describe('user that runs the commands if the worker runs as root'),
 })
 export type CommandSourceConfig = z.infer<typeof commandSource>

@@ -1,7 +1,7 @@
-import type { Assertion } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records.ts'
 
 /** Parses `name value` lines, where the value is the last word. Ignores other lines and `#` comments. */
-export function countsIn(text: string): Record<string, string> {
+export function parseCounts(text: string): Record<string, string> {
   const found = text.split('\n').flatMap((line) => {
     const [, name, value] = /^\s*(\S.*?)\s+(\S+)\s*$/.exec(line) ?? []
     return name !== undefined && value !== undefined && !name.startsWith('#') ? [[name, value] as const] : []
@@ -10,7 +10,7 @@ export function countsIn(text: string): Record<string, string> {
 }
 
 /** Parses the `version name value` and `bytes number` lines of the `check` command. */
-export function checkIn(text: string): { versions: Record<string, string>; bytes: number | undefined } {
+export function parseCheckOutput(text: string): { versions: Record<string, string>; bytes: number | undefined } {
   const lines = text.split('\n')
   const versions = lines.flatMap((line) => {
     const [, name, value] = /^version (\S+) (.+)$/.exec(line.trim()) ?? []
@@ -24,15 +24,15 @@ export function checkIn(text: string): { versions: Record<string, string>; bytes
  * Parses Test Anything Protocol lines: `ok 1 - name`, `not ok name: why` and `1..3`. Adds a failed check if the number of results differs
  * from the plan.
  */
-export function assertionsIn(text: string): Assertion[] {
-  const assertions: Assertion[] = []
+export function parseTapOutput(text: string): VerificationCheck[] {
+  const assertions: VerificationCheck[] = []
   let planned: number | undefined
   for (const line of text.split('\n')) {
     const plan = /^1\.\.(\d+)\s*$/.exec(line)?.[1]
     if (plan !== undefined) planned = Number(plan)
     const [, not, words] = /^(not )?ok\b(?:\s+\d+\b)?\s*(?:-\s*)?(.*)$/.exec(line) ?? []
     if (words === undefined) continue
-    const [name = '', why = ''] = not ? parted(words) : [words]
+    const [name = '', why = ''] = not ? splitNameAndReason(words) : [words]
     assertions.push({
       name: name || `assertion ${assertions.length + 1}`,
       ok: !not,
@@ -45,7 +45,7 @@ export function assertionsIn(text: string): Assertion[] {
   return assertions
 }
 
-function parted(words: string): [string, string] {
+function splitNameAndReason(words: string): [string, string] {
   const at = words.indexOf(': ')
   return at < 0 ? [words, ''] : [words.slice(0, at), words.slice(at + 2)]
 }

@@ -1,12 +1,12 @@
 /** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
 import { omissionLines } from '../../core/omissions.ts'
-import { restoreInPlace } from '../../core/commands.ts'
+import { formatInPlaceCommand } from '../../core/commands.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { span } from '../../core/readable.ts'
+import { formatDuration } from '../../core/readable.ts'
 import type { Manifest } from '../../core/records.ts'
 
 /** The fingerprint that the operator must confirm, and the phrases for the error message. */
-export interface Asked {
+export interface ConfirmationPrompt {
   fingerprint: string
   /** The phrase that precedes "the fingerprint", such as `the live server x has`. */
   target: string
@@ -20,13 +20,13 @@ export interface Asked {
 export function confirmMismatch(
   { source, id, createdAt }: Manifest,
   confirm: string,
-  { fingerprint, target, meaning }: Asked,
+  { fingerprint, target, meaning }: ConfirmationPrompt,
 ): HoldfastError {
   const why = confirm ? `The confirmation ${confirm} is wrong` : 'Nothing was changed yet. This restore in place needs a confirmation'
-  const age = `The recovery point ${id} is ${span((Date.now() - Date.parse(createdAt)) / 1000)} old`
+  const age = `The recovery point ${id} is ${formatDuration((Date.now() - Date.parse(createdAt)) / 1000)} old`
   return new HoldfastError('CONFIRM_MISMATCH', `${why}: ${target} the fingerprint ${fingerprint}. ${age}`, {
     object: fingerprint,
-    next: `if ${meaning}: ${restoreInPlace({ source, recoveryPoint: id, confirm: fingerprint })}`,
+    next: `if ${meaning}: ${formatInPlaceCommand({ source, recoveryPoint: id, confirm: fingerprint })}`,
     details: { fingerprint, confirms: { recoveryPoint: id, meaning } },
   })
 }
@@ -36,8 +36,8 @@ export function confirmMismatch(
  *
  * @throws CONFIRM_MISMATCH if `confirm` is not the expected fingerprint.
  */
-export function requireConfirmed(manifest: Manifest, confirm: string, asked: Asked): void {
-  if (confirm !== asked.fingerprint) throw confirmMismatch(manifest, confirm, asked)
+export function requireConfirmed(manifest: Manifest, confirm: string, prompt: ConfirmationPrompt): void {
+  if (confirm !== prompt.fingerprint) throw confirmMismatch(manifest, confirm, prompt)
 }
 
 /** Appends the omissions of the recovery point to a request for confirmation, one per line. Returns any other error unchanged. */

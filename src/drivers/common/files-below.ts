@@ -10,14 +10,14 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
  * @throws INPUT_INVALID if `paths` is empty or has a relative path.
  * @throws NOT_FOUND if a path cannot be read on this host.
  */
-export async function filesBelow(paths: readonly string[]): Promise<string[]> {
+export async function listImportFiles(paths: readonly string[]): Promise<string[]> {
   const found = new Set<string>()
-  for (const path of requirePaths(paths)) {
-    if (!(await statOn(path)).isDirectory()) {
+  for (const path of requireAbsolutePaths(paths)) {
+    if (!(await statImportPath(path)).isDirectory()) {
       found.add(path)
       continue
     }
-    for (const entry of await readdir(path, { recursive: true, withFileTypes: true }).catch(unreadable(path)))
+    for (const entry of await readdir(path, { recursive: true, withFileTypes: true }).catch(throwUnreadable(path)))
       if (entry.isFile()) found.add(join(entry.parentPath, entry.name))
   }
   return [...found].sort()
@@ -28,7 +28,7 @@ export async function filesBelow(paths: readonly string[]): Promise<string[]> {
  *
  * @throws INPUT_INVALID if the list is empty or has a relative path.
  */
-export function requirePaths(paths: readonly string[]): readonly string[] {
+export function requireAbsolutePaths(paths: readonly string[]): readonly string[] {
   const relative = paths.find((path) => !path.startsWith('/'))
   if (paths.length > 0 && relative === undefined) return paths
   throw new HoldfastError(
@@ -46,9 +46,9 @@ export function requirePaths(paths: readonly string[]): readonly string[] {
  *
  * @throws NOT_FOUND with the host name if the path cannot be read.
  */
-export const statOn = (path: string) => stat(path).catch(unreadable(path))
+export const statImportPath = (path: string) => stat(path).catch(throwUnreadable(path))
 
-function unreadable(path: string) {
+function throwUnreadable(path: string) {
   return (error: unknown): never => {
     throw new HoldfastError('NOT_FOUND', `Cannot read ${path} on ${hostname()}: ${messageOf(error)}`, {
       object: path,
@@ -59,4 +59,4 @@ function unreadable(path: string) {
 }
 
 /** True for the error of a system call. Such an error concerns one file, and should not end the scan. */
-export const isOfFile = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error
+export const isSystemCallError = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error

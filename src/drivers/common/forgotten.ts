@@ -9,7 +9,7 @@ const DAY_MS = 24 * HOUR_MS
  * Removes work directories that a killed worker left in `root`. A directory is removed if this user owns it, its name starts with `prefix`,
  * and it was not modified for a day.
  */
-export async function removeForgotten(root: string, prefix: string): Promise<void> {
+export async function removeAbandonedDirs(root: string, prefix: string): Promise<void> {
   for (const name of await readdir(root).catch(() => [] as string[])) {
     if (!name.startsWith(prefix)) continue
     const folder = join(root, name)
@@ -23,7 +23,7 @@ export async function removeForgotten(root: string, prefix: string): Promise<voi
 /**
  * Touches the directory periodically, so that `removeAbandonedDirs` keeps it during a long dump. Returns a function that stops the timer.
  */
-export function markAsUsed(folder: string, everyMs = HOUR_MS): () => void {
+export function keepDirAlive(folder: string, everyMs = HOUR_MS): () => void {
   const timer = setInterval(() => void utimes(folder, new Date(), new Date()).catch(() => {}), everyMs)
   timer.unref()
   return () => clearInterval(timer)

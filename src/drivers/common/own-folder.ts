@@ -7,11 +7,11 @@ import { chmod, chown, lstat, mkdir, readdir, writeFile } from 'node:fs/promises
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { userToBecome } from '../../process/user.ts'
+import { resolveRunAsUser } from '../../process/user.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { unlinkShortPath } from './short-path.ts'
 
-const MARK = '.holdfast-scratch'
+const MARKER_FILE = '.holdfast-scratch'
 
 /**
  * Creates a marked scratch directory with mode 0700, and removes the contents from an earlier attempt. If the worker is root, `osUser`
@@ -19,13 +19,13 @@ const MARK = '.holdfast-scratch'
  *
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
-export async function makeOwnFolder(dir: string, osUser?: string): Promise<void> {
-  await removeOwnFolder(dir)
+export async function createMarkedDir(dir: string, osUser?: string): Promise<void> {
+  await removeMarkedDir(dir)
   await mkdir(dir, { recursive: true, mode: 0o700 })
   // The directory may have existed with wider permissions.
   await chmod(dir, 0o700)
-  await writeFile(join(dir, MARK), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
-  const user = userToBecome(osUser)
+  await writeFile(join(dir, MARKER_FILE), 'Holdfast created this folder for a restore, and deletes it with everything in it.\n')
+  const user = resolveRunAsUser(osUser)
   if (user) await chown(dir, user.uid, user.gid)
 }
 
@@ -34,8 +34,8 @@ export async function makeOwnFolder(dir: string, osUser?: string): Promise<void>
  *
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
-export async function removeOwnFolder(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+export async function removeMarkedDir(dir: string): Promise<void> {
+  await requireMarkedDir(dir)
   await unlinkShortPath(dir)
   // Node's recursive `rm` keeps a list of all entries in memory.
   await run({ program: 'rm', args: ['-rf', '--', dir] })
@@ -46,11 +46,11 @@ export async function removeOwnFolder(dir: string): Promise<void> {
  *
  * @throws SOURCE_UNFIT if the path exists and is neither an empty nor a marked directory.
  */
-export async function requireOwnFolder(dir: string): Promise<void> {
+export async function requireMarkedDir(dir: string): Promise<void> {
   const found = await lstat(dir).catch(ifMissing(undefined))
   if (!found) return
   const entries = found.isDirectory() ? await readdir(dir) : undefined
-  if (!entries || (entries.length > 0 && !entries.includes(MARK)))
+  if (!entries || (entries.length > 0 && !entries.includes(MARKER_FILE)))
     throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: it has files that do not belong to a restore`, {
       object: dir,
       next: 'choose another scratchDir, or delete the folder if nobody needs it',

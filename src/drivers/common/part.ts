@@ -8,7 +8,7 @@ import type { ArtifactSource } from '../driver.ts'
  *
  * @throws INTEGRITY if the manifest has no such part.
  */
-export function partOf(manifest: Manifest, part: string): Artifact {
+export function requireManifestPart(manifest: Manifest, part: string): Artifact {
   const found = manifest.artifacts.find((artifact) => artifact.part === part)
   const object = `${manifest.source}/${manifest.id}`
   if (!found) throw new HoldfastError('INTEGRITY', `${object} has no part ${part}`, { object })
@@ -22,6 +22,6 @@ export function partOf(manifest: Manifest, part: string): Artifact {
  */
 export async function readPart(manifest: Manifest, source: ArtifactSource, part: string): Promise<string> {
   const chunks: Buffer[] = []
-  for await (const chunk of await source.read(partOf(manifest, part))) chunks.push(chunk as Buffer)
+  for await (const chunk of await source.read(requireManifestPart(manifest, part))) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString('utf8')
 }

@@ -1,6 +1,6 @@
 /** When a backup was taken that says so by its name, in words of its own, or only by the time of its file. */
 
-export interface Clues {
+export interface BackupTimeHints {
   /** The name of the file or directory. */
   name: string
   /** The time that the backup itself records, such as `2026-01-15 12:00:00`. */
@@ -9,7 +9,7 @@ export interface Clues {
   modified: Date
 }
 
-export interface TakenAt {
+export interface InferredBackupTime {
   at: Date
   /** Set if the time is uncertain, with the reason. */
   warning?: string
@@ -17,42 +17,47 @@ export interface TakenAt {
 
 const DAY_MS = 24 * 3600 * 1000
 /** The largest UTC offset of any time zone. */
-const ZONE_MS = 14 * 3600 * 1000
+const MAX_UTC_OFFSET_MS = 14 * 3600 * 1000
 
-const MOMENT = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(\d{2})[:-]?(\d{2})(Z?)(?!\d)/
-const DAY = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
+const DATE_TIME_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(\d{2})[:-]?(\d{2})(Z?)(?!\d)/
+const DATE_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
 
 /**
  * Infers when a backup was taken. In order of preference, it uses a time in the name, the recorded time, a date in the name, and the
  * modification time. Returns undefined if all of them are in the future.
  */
-export function takenAt({ name, recorded, modified }: Clues, now = new Date()): TakenAt | undefined {
-  const found = [momentIn(name, 'its name'), momentIn(recorded ?? '', 'the archive'), dayIn(name, modified), lastChange(modified)]
+export function inferBackupTime({ name, recorded, modified }: BackupTimeHints, now = new Date()): InferredBackupTime | undefined {
+  const found = [
+    inferFromDateTime(name, 'its name'),
+    inferFromDateTime(recorded ?? '', 'the archive'),
+    inferFromDate(name, modified),
+    inferFromModificationTime(modified),
+  ]
   return found.find((one) => one !== undefined && one.at <= now)
 }
 
-function momentIn(text: string, where: string): TakenAt | undefined {
-  const [, year, month, day, hour, minute, second, zone] = MOMENT.exec(text) ?? []
-  const at = dateOf(`${year}-${month}-${day}`, `${hour}:${minute}:${second}`)
+function inferFromDateTime(text: string, where: string): InferredBackupTime | undefined {
+  const [, year, month, day, hour, minute, second, zone] = DATE_TIME_PATTERN.exec(text) ?? []
+  const at = parseUtcDate(`${year}-${month}-${day}`, `${hour}:${minute}:${second}`)
   if (!at) return undefined
   return zone ? { at } : { at, warning: `its time is from ${where}, without a time zone, and was read as UTC` }
 }
 
-function dayIn(name: string, modified: Date): TakenAt | undefined {
-  const [, year, month, day] = DAY.exec(name) ?? []
-  const at = dateOf(`${year}-${month}-${day}`, '00:00:00')
+function inferFromDate(name: string, modified: Date): InferredBackupTime | undefined {
+  const [, year, month, day] = DATE_PATTERN.exec(name) ?? []
+  const at = parseUtcDate(`${year}-${month}-${day}`, '00:00:00')
   if (!at) return undefined
   const sinceThen = modified.getTime() - at.getTime()
-  if (sinceThen >= -ZONE_MS && sinceThen < DAY_MS + ZONE_MS) return lastChange(modified)
+  if (sinceThen >= -MAX_UTC_OFFSET_MS && sinceThen < DAY_MS + MAX_UTC_OFFSET_MS) return inferFromModificationTime(modified)
   return { at, warning: 'its name has only a date, which was read as the beginning of that day in UTC' }
 }
 
-function lastChange(modified: Date): TakenAt {
+function inferFromModificationTime(modified: Date): InferredBackupTime {
   return { at: modified, warning: 'its time is that of the last change to the file' }
 }
 
 /** Returns undefined for an invalid date such as 31 February, and for years before 1990. */
-function dateOf(day: string, time: string): Date | undefined {
+function parseUtcDate(day: string, time: string): Date | undefined {
   const at = new Date(`${day}T${time}Z`)
   return !Number.isNaN(at.getTime()) && at.toISOString().startsWith(day) && at.getUTCFullYear() >= 1990 ? at : undefined
 }

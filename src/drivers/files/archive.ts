@@ -6,83 +6,87 @@
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import { startChain } from '../../process/chain.ts'
-import { type Entry, entryOf } from './entries.ts'
-import { type BytePath, shown, toBytes } from './names.ts'
-import { SecretScan } from './secrets.ts'
-import { createCommand } from './tar-commands.ts'
-import type { Member } from './tar-header.ts'
-import { type Heard, heardFrom } from './tar-messages.ts'
-import { type Fate, passTar } from './tar-reader.ts'
-import type { Found } from './walk.ts'
+import { type TreeEntry, entryFromMember } from './entries.ts'
+import { type BytePath, formatPath, toBytes } from './names.ts'
+import { SecretScanner } from './secrets.ts'
+import { tarCreateCommand } from './tar-commands.ts'
+import type { TarMember } from './tar-header.ts'
+import { type TarWarnings, parseTarMessages } from './tar-messages.ts'
+import { type TarMemberAction, filterTar } from './tar-reader.ts'
+import type { WalkedPath } from './walk.ts'
 
 /** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
-export const HOLD_BYTES = 8 * 1024 * 1024
+export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
 
-export interface Left {
+export interface DetectedSecret {
   path: BytePath
   rule: string
   /** True if the file was not buffered, so that its data is already in the output stream. */
   passed: boolean
 }
 
-export interface Archiving {
+export interface TreeArchiveOptions {
   root: string
-  list: AsyncIterable<Found>
+  list: AsyncIterable<WalkedPath>
   signal?: AbortSignal
   /** Files to skip, because an earlier pass found secrets in them. */
   leaveOut?: ReadonlySet<BytePath>
   /** Returns true if the file must be scanned for secrets. By default, no file is scanned. */
   scanned?(path: BytePath): boolean
   /** Called and awaited for each archived entry, in archive order. */
-  onEntry(entry: Entry): void | Promise<void>
-  onSecret?(found: Left): void
+  onEntry(entry: TreeEntry): void | Promise<void>
+  onSecret?(found: DetectedSecret): void
 }
 
-export interface Archived extends Heard {
+export interface TreeArchiveResult extends TarWarnings {
   /** The first few paths that were deleted after the walk listed them and before tar read them. */
   vanished: BytePath[]
   vanishedCount: number
 }
 
-const NAMED = 20
+const MAX_REPORTED_PATHS = 20
 /** Processed paths are removed from the queue in batches of this size. */
-const MANY = 4096
+const QUEUE_TRIM_SIZE = 4096
 
 /** Yields the tar stream. When it ends, `outcome.archived` lists the files that changed or vanished. */
-export async function* archive(archiving: Archiving, outcome: { archived?: Archived }): AsyncGenerator<Buffer> {
-  const { root, signal } = archiving
-  const expected = new Expected()
+export async function* archiveTree(options: TreeArchiveOptions, outcome: { archived?: TreeArchiveResult }): AsyncGenerator<Buffer> {
+  const { root, signal } = options
+  const expected = new PendingPaths()
   let walkFailed: unknown
-  const names = namesOf(archiving, expected, (error) => {
+  const names = streamFileList(options, expected, (error) => {
     walkFailed = error
   })
-  const chain = startChain([createCommand(root)], {
+  const chain = startChain([tarCreateCommand(root)], {
     stdin: Readable.from(names, { objectMode: false }),
     // Whether exit codes 1 and 2 are errors depends on the messages that tar printed.
     accept: [0, 1, 2],
     ...(signal && { signal }),
   })
   try {
-    yield* passTar(chain.stdout as AsyncIterable<Buffer>, visitorOf(archiving, expected))
+    yield* filterTar(chain.stdout as AsyncIterable<Buffer>, createArchiveVisitor(options, expected))
     await chain.done
     const [end] = chain.ended()
-    const heard = end ? heardFrom(end, root) : { changed: [], more: false }
+    const warnings = end ? parseTarMessages(end, root) : { changed: [], more: false }
     expected.finish()
-    outcome.archived = { ...heard, vanished: expected.vanished, vanishedCount: expected.vanishedCount }
+    outcome.archived = { ...warnings, vanished: expected.vanished, vanishedCount: expected.vanishedCount }
   } catch (error) {
     await chain.stop()
     if (signal?.aborted) throw error
     if (walkFailed) throw walkFailed
     // If tar exited by itself, its messages explain the failure better, so throw those first.
     const [end] = chain.ended()
-    if (end && end.exitCode !== null) heardFrom(end, root)
+    if (end && end.exitCode !== null) parseTarMessages(end, root)
     throw error
   } finally {
     await chain.stop()
   }
 }
 
-async function* namesOf({ list, leaveOut }: Archiving, expected: Expected, onError: (error: unknown) => void): AsyncGenerator<Buffer> {
+async function* streamFileList(
+  { list, leaveOut }: TreeArchiveOptions,
+  expected: PendingPaths,
+  onError: (error: unknown) => void,
+): AsyncGenerator<Buffer> {
   const gathered: Buffer[] = []
   let bytes = 0
   try {
@@ -104,7 +108,7 @@ async function* namesOf({ list, leaveOut }: Archiving, expected: Expected, onErr
 }
 
 /** The paths that were sent to tar and have not yet appeared in its output. Tar keeps their order, so a skipped path has vanished. */
-class Expected {
+class PendingPaths {
   readonly vanished: BytePath[] = []
   vanishedCount = 0
   #paths: BytePath[] = []
@@ -119,13 +123,13 @@ class Expected {
       const next = this.#paths[this.#at] as BytePath
       if (next === path) {
         this.#at += 1
-        if (this.#at >= MANY) this.#paths.splice(0, this.#at)
-        this.#at %= MANY
+        if (this.#at >= QUEUE_TRIM_SIZE) this.#paths.splice(0, this.#at)
+        this.#at %= QUEUE_TRIM_SIZE
         return
       }
       this.#miss(next)
     }
-    throw new HoldfastError('UNEXPECTED', `tar archived ${shown(path)}, which was not on its list`, { object: shown(path) })
+    throw new HoldfastError('UNEXPECTED', `tar archived ${formatPath(path)}, which was not on its list`, { object: formatPath(path) })
   }
 
   finish(): void {
@@ -134,34 +138,34 @@ class Expected {
 
   #miss(path: BytePath): void {
     this.vanishedCount += 1
-    if (this.vanished.length < NAMED) this.vanished.push(path)
+    if (this.vanished.length < MAX_REPORTED_PATHS) this.vanished.push(path)
   }
 }
 
-function visitorOf({ scanned = () => false, onEntry, onSecret }: Archiving, expected: Expected) {
+function createArchiveVisitor({ scanned = () => false, onEntry, onSecret }: TreeArchiveOptions, expected: PendingPaths) {
   /** Maps each file that was omitted for a secret to the matching rule. Hard links to these files must be omitted too. */
   const dropped = new Map<BytePath, string>()
-  let scan: SecretScan | undefined
-  let fate: Fate = 'pass'
-  const leave = (path: BytePath, rule: string, passed: boolean) => {
+  let scan: SecretScanner | undefined
+  let action: TarMemberAction = 'pass'
+  const omit = (path: BytePath, rule: string, passed: boolean) => {
     dropped.set(path, rule)
     onSecret?.({ path, rule, passed })
   }
   return {
-    begin(member: Member): Fate {
+    begin(member: TarMember): TarMemberAction {
       expected.meet(member.path)
       const rule = member.type === 'hard link' ? dropped.get(member.target ?? '') : undefined
-      if (rule !== undefined) leave(member.path, rule, false)
-      scan = member.type === 'file' && member.storedSize > 0 && scanned(member.path) ? new SecretScan() : undefined
-      fate = rule !== undefined ? 'drop' : scan && member.storedSize <= HOLD_BYTES ? 'hold' : 'pass'
-      return fate
+      if (rule !== undefined) omit(member.path, rule, false)
+      scan = member.type === 'file' && member.storedSize > 0 && scanned(member.path) ? new SecretScanner() : undefined
+      action = rule !== undefined ? 'drop' : scan && member.storedSize <= MAX_BUFFERED_SCAN_BYTES ? 'hold' : 'pass'
+      return action
     },
     content: (bytes: Buffer) => scan?.add(bytes),
-    async end(member: Member, digest: string | undefined): Promise<boolean> {
-      if (fate === 'drop') return false
-      if (scan?.found !== undefined) leave(member.path, scan.found, fate === 'pass')
-      if (scan?.found !== undefined && fate === 'hold') return false
-      await onEntry(entryOf(member, digest))
+    async end(member: TarMember, digest: string | undefined): Promise<boolean> {
+      if (action === 'drop') return false
+      if (scan?.found !== undefined) omit(member.path, scan.found, action === 'pass')
+      if (scan?.found !== undefined && action === 'hold') return false
+      await onEntry(entryFromMember(member, digest))
       return true
     },
   }

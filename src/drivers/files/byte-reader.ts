@@ -50,7 +50,7 @@ export class ByteReader {
 }
 
 /** Combines small buffers into larger chunks. Otherwise each small file would cause several writes. */
-export class Outgoing {
+export class OutputBuffer {
   readonly #size: number
   #parts: Buffer[] = []
   #bytes = 0

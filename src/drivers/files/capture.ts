@@ -5,67 +5,67 @@ import { VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Omission } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { type Archived, archive, type Left } from './archive.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { type TreeArchiveResult, archiveTree, type DetectedSecret } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { createCount, type Counts, inventoryOf } from './count.ts'
-import { type Entry, lineOf } from './entries.ts'
-import { commitTree, repositoryOf, stateOf } from './git.ts'
-import { type InnerEncryption, wrapped } from './gpg.ts'
-import { listed, shown } from './names.ts'
-import { secretContent } from './secret-omissions.ts'
-import { selectionOf, selectionSettings } from './selection.ts'
-import { nothingPassed, type Passed, walk } from './walk.ts'
+import { createTreeCounter, type TreeCounts, buildInventory } from './count.ts'
+import { type TreeEntry, formatIndexLine } from './entries.ts'
+import { commitTree, findGitRepository, readGitState } from './git.ts'
+import { type InnerEncryption, encryptIfConfigured } from './gpg.ts'
+import { formatPathList, formatPath } from './names.ts'
+import { secretContentReason } from './secret-omissions.ts'
+import { createFileSelection, selectionSettings } from './selection.ts'
+import { createWalkReport, type WalkReport, walkTree } from './walk.ts'
 
-export const TREE = 'tree.tar'
-export const INDEX = 'index.jsonl'
+export const TREE_PART = 'tree.tar'
+export const INDEX_PART = 'index.jsonl'
 
-export async function capture(
+export async function backUpFiles(
   config: FilesSourceConfig,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-): Promise<Captured> {
+): Promise<BackupOutput> {
   const { root } = config
   const { signal } = context
   try {
-    const repository = await repositoryOf(root, signal)
+    const repository = await findGitRepository(root, signal)
     const warnings = repository && config.git.commit ? (await commitTree(config, repository, request.id, signal)).warnings : []
-    const git = repository && (await stateOf(repository, signal))
+    const git = repository && (await readGitState(repository, signal))
     const time = new Date().toISOString()
-    const taken = await whole(config, context, sink)
-    const { counts, indexDigest, artifacts } = taken
+    const stored = await storeTreeWithoutSecrets(config, context, sink)
+    const { counts, indexDigest, artifacts } = stored
     return {
       artifacts,
       consistency: { time, root, selection: selectionSettings(config), ...(git && { git }) },
-      inventory: inventoryOf(counts, indexDigest, git),
+      inventory: buildInventory(counts, indexDigest, git),
       counts: { files: counts.files },
       sizeBytes: counts.bytes,
       fileCount: counts.files,
-      warnings: [...warnings, ...warningsOf(config, taken)],
-      omissions: omissionsOf(taken),
+      warnings: [...warnings, ...collectWarnings(config, stored)],
+      omissions: collectOmissions(stored),
     }
   } catch (error) {
     throw orCancelled(error, signal, `the capture of ${root}`, root)
   }
 }
 
-interface Taken {
+interface StoredTree {
   artifacts: Artifact[]
-  counts: Counts
+  counts: TreeCounts
   indexDigest: string
-  archived: Archived
-  passed: Passed
-  secrets: Left[]
+  archived: TreeArchiveResult
+  passed: WalkReport
+  secrets: DetectedSecret[]
 }
 
 /** Stores the tree. If a secret is found in a file whose data was already streamed, starts again without that file. */
-async function whole(config: FilesSourceConfig, context: DriverContext, sink: ArtifactSink): Promise<Taken> {
-  const known: Left[] = []
+async function storeTreeWithoutSecrets(config: FilesSourceConfig, context: DriverContext, sink: ArtifactSink): Promise<StoredTree> {
+  const known: DetectedSecret[] = []
   for (;;) {
-    const found: { late?: Left } = {}
+    const found: { late?: DetectedSecret } = {}
     try {
-      return await pass(config, context, sink, known, found)
+      return await storeTreeOnce(config, context, sink, known, found)
     } catch (error) {
       if (!found.late || context.signal.aborted) throw error
       known.push(found.late)
@@ -73,38 +73,38 @@ async function whole(config: FilesSourceConfig, context: DriverContext, sink: Ar
   }
 }
 
-async function pass(
+async function storeTreeOnce(
   config: FilesSourceConfig,
   context: DriverContext,
   sink: ArtifactSink,
-  known: readonly Left[],
-  late: { late?: Left },
-): Promise<Taken> {
-  const selection = selectionOf(config)
-  const passed = nothingPassed()
-  const secrets: Left[] = [...known]
-  const outcome: { archived?: Archived } = {}
-  const index = createIndex(context)
+  known: readonly DetectedSecret[],
+  late: { late?: DetectedSecret },
+): Promise<StoredTree> {
+  const selection = createFileSelection(config)
+  const walkReport = createWalkReport()
+  const secrets: DetectedSecret[] = [...known]
+  const outcome: { archived?: TreeArchiveResult } = {}
+  const index = createIndexWriter(context)
   const failed = new AbortController()
   const signal = AbortSignal.any([context.signal, failed.signal])
   // The first error is the root cause. Later errors only result from the abort.
-  let first: unknown
+  let firstError: unknown
   const tree = async function* (): AsyncGenerator<Buffer> {
     try {
-      yield* archive(
+      yield* archiveTree(
         {
           root: config.root,
-          list: walk(config.root, selection, passed),
+          list: walkTree(config.root, selection, walkReport),
           signal,
           leaveOut: new Set(known.map(({ path }) => path)),
           scanned: selection.scanned,
           onEntry: index.add,
-          onSecret(left) {
-            if (!left.passed) return void secrets.push(left)
-            late.late = left
+          onSecret(secret) {
+            if (!secret.passed) return void secrets.push(secret)
+            late.late = secret
             throw new HoldfastError(
               'SOURCE_UNFIT',
-              `Cannot leave out ${listed([left.path])}: a secret was found after a part of the file had been stored`,
+              `Cannot leave out ${formatPathList([secret.path])}: a secret was found after a part of the file had been stored`,
               {
                 object: config.root,
               },
@@ -115,34 +115,34 @@ async function pass(
       )
       index.end()
     } catch (error) {
-      first ??= error
+      firstError ??= error
       index.fail(error)
       throw error
     }
   }
-  const part = (name: string, role: string, stream: Readable) => storeWrapped(config, sink, signal, { part: name, role, stream })
+  const part = (name: string, role: string, stream: Readable) => storeArtifact(config, sink, signal, { part: name, role, stream })
   const stop = (error: unknown): never => {
-    first ??= error
+    firstError ??= error
     failed.abort(error)
     throw error
   }
   const stored = await Promise.allSettled([
-    part(TREE, 'tree', Readable.from(tree(), { objectMode: false })).catch(stop),
-    part(INDEX, 'index', index.stream).catch(stop),
+    part(TREE_PART, 'tree', Readable.from(tree(), { objectMode: false })).catch(stop),
+    part(INDEX_PART, 'index', index.stream).catch(stop),
   ])
-  if (first) throw first
+  if (firstError) throw firstError
   const artifacts = stored.flatMap((one) => (one.status === 'fulfilled' ? [one.value] : []))
   if (!outcome.archived) throw new HoldfastError('UNEXPECTED', 'the archive is cut off', { object: config.root })
-  return { artifacts, counts: index.counts, indexDigest: index.digest(), archived: outcome.archived, passed, secrets }
+  return { artifacts, counts: index.counts, indexDigest: index.digest(), archived: outcome.archived, passed: walkReport, secrets }
 }
 
-async function storeWrapped(
+async function storeArtifact(
   { gpg }: FilesSourceConfig,
   sink: ArtifactSink,
   signal: AbortSignal,
   { part, role, stream }: { part: string; role: string; stream: Readable },
 ): Promise<Artifact> {
-  const { stream: packed, chain } = wrapped(stream, gpg, signal)
+  const { stream: packed, chain } = encryptIfConfigured(stream, gpg, signal)
   try {
     const artifact = await sink.storeStream({ part: gpg ? `${part}.zst.gpg` : part, role, required: true, stream: packed })
     const inner: InnerEncryption | undefined = gpg && { inner: 'gpg', innerRecipients: [...gpg.recipients] }
@@ -154,14 +154,14 @@ async function storeWrapped(
 }
 
 /** Progress is reported after this many bytes or files. */
-const TELL_BYTES = 8 * 1024 * 1024
-const TELL_FILES = 2000
+const PROGRESS_BYTES = 8 * 1024 * 1024
+const PROGRESS_FILES = 2000
 
-function createIndex(context: DriverContext) {
+function createIndexWriter(context: DriverContext) {
   const stream = new PassThrough()
   const hasher = new Blake3Hasher()
-  const count = createCount()
-  let told = { bytes: 0, files: 0 }
+  const count = createTreeCounter()
+  let reported = { bytes: 0, files: 0 }
   let digest: string | undefined
   // The upload reports stream errors. This listener only prevents an unhandled `error` event.
   stream.on('error', () => {})
@@ -169,16 +169,16 @@ function createIndex(context: DriverContext) {
   return {
     stream,
     counts: count.counts,
-    async add(entry: Entry): Promise<void> {
+    async add(entry: TreeEntry): Promise<void> {
       count.add(entry)
       const { bytes, files } = count.counts
-      if (bytes - told.bytes > TELL_BYTES || files - told.files > TELL_FILES) {
-        told = { bytes, files }
+      if (bytes - reported.bytes > PROGRESS_BYTES || files - reported.files > PROGRESS_FILES) {
+        reported = { bytes, files }
         context.onProgress({ phase: 'tree', bytes })
       }
-      const line = lineOf(entry)
+      const line = formatIndexLine(entry)
       hasher.update(line)
-      if (!stream.write(line)) await drain(stream)
+      if (!stream.write(line)) await waitForDrain(stream)
     },
     end: () => void stream.end(),
     fail: (error: unknown) => void stream.destroy(error as Error),
@@ -186,7 +186,7 @@ function createIndex(context: DriverContext) {
   }
 }
 
-function drain(stream: PassThrough): Promise<void> {
+function waitForDrain(stream: PassThrough): Promise<void> {
   return new Promise((resolve, reject) => {
     const done = (act: () => void) => () => {
       stream.off('drain', drained).off('close', closed)
@@ -198,17 +198,19 @@ function drain(stream: PassThrough): Promise<void> {
   })
 }
 
-function omissionsOf({ archived, passed: { omissions }, secrets }: Taken): Omission[] {
-  for (const { path, rule } of secrets) omissions.add(secretContent(rule), [shown(path)])
-  omissions.add(VANISHED, archived.vanished.map(shown), archived.vanishedCount)
+function collectOmissions({ archived, passed: { omissions }, secrets }: StoredTree): Omission[] {
+  for (const { path, rule } of secrets) omissions.add(secretContentReason(rule), [formatPath(path)])
+  omissions.add(VANISHED, archived.vanished.map(formatPath), archived.vanishedCount)
   return omissions.list()
 }
 
-function warningsOf({ include }: FilesSourceConfig, { archived, passed, counts }: Taken): string[] {
+function collectWarnings({ include }: FilesSourceConfig, { archived, passed, counts }: StoredTree): string[] {
   const { changed, more } = archived
   const unmatched = (include ?? []).filter((pattern) => !passed.matched.has(pattern))
   return [
-    ...(changed.length > 0 ? [`changed while it was read, and may be inconsistent: ${listed(changed)}${more ? ', and more' : ''}`] : []),
+    ...(changed.length > 0
+      ? [`changed while it was read, and may be inconsistent: ${formatPathList(changed)}${more ? ', and more' : ''}`]
+      : []),
     ...(unmatched.length > 0 ? [`nothing matches ${unmatched.join(', ')} of include`] : []),
     ...(counts.files === 0 ? ['there was no file to back up'] : []),
   ]

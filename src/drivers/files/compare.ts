@@ -1,24 +1,24 @@
-import type { Entry } from './entries.ts'
-import { compareInWalk } from './names.ts'
+import type { TreeEntry } from './entries.ts'
+import { compareWalkOrder } from './names.ts'
 
-export interface Pair {
+export interface TreeEntryPair {
   /** The expected entry, from the index. */
-  wanted?: Entry
+  wanted?: TreeEntry
   /** The actual entry, from the disk. */
-  there?: Entry
+  there?: TreeEntry
 }
 
 /** Full outer join of two trees by path, in constant memory. Both must be in walk order. */
-export async function* sideBySide(wanted: AsyncIterable<Entry>, there: AsyncIterable<Entry>): AsyncGenerator<Pair> {
-  const [left, right] = [wanted[Symbol.asyncIterator](), there[Symbol.asyncIterator]()]
-  const next = async (from: AsyncIterator<Entry>) => {
+export async function* mergeJoinTrees(expected: AsyncIterable<TreeEntry>, actual: AsyncIterable<TreeEntry>): AsyncGenerator<TreeEntryPair> {
+  const [left, right] = [expected[Symbol.asyncIterator](), actual[Symbol.asyncIterator]()]
+  const next = async (from: AsyncIterator<TreeEntry>) => {
     const { done, value } = await from.next()
-    return done ? undefined : (value as Entry)
+    return done ? undefined : (value as TreeEntry)
   }
   try {
     let [a, b] = [await next(left), await next(right)]
     while (a || b) {
-      const order = a && b ? compareInWalk(a.path, b.path) : a ? -1 : 1
+      const order = a && b ? compareWalkOrder(a.path, b.path) : a ? -1 : 1
       yield { ...(order <= 0 && a && { wanted: a }), ...(order >= 0 && b && { there: b }) }
       if (order <= 0) a = await next(left)
       if (order >= 0) b = await next(right)

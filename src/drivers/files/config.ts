@@ -1,6 +1,6 @@
 /** Configuration schema of the `files` driver. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { duration } from '../../config/schema/values.ts'
 
 const globs = z.array(z.string().min(1).regex(/^[^!]/, 'do not use "!": write the pattern into the opposite list'))
@@ -33,17 +33,17 @@ export const SECRET_NAMES = [
 /** Schema of a source with `driver: files`, which backs up a directory tree. */
 export const filesSource = z.strictObject({
   driver: z.literal('files'),
-  ...everySource,
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(
     z.union([
       z.strictObject({
-        name: assertionName,
+        name: checkNameSchema,
         path: z.string().min(1).describe('file or folder in the restored tree'),
         exists: z.boolean().describe('whether it must exist'),
       }),
       z.strictObject({
-        name: assertionName,
+        name: checkNameSchema,
         run: z.array(z.string()).min(1).describe('command to run in the restored folder: exit code 0 if all is well'),
       }),
     ]),

@@ -1,9 +1,9 @@
 import type { Inventory } from '../../core/records.ts'
-import type { Entry } from './entries.ts'
+import type { TreeEntry } from './entries.ts'
 import type { GitState } from './git.ts'
 
 /** Totals of a tree. The manifest records them, and verification compares them with the restored tree. */
-export interface Counts {
+export interface TreeCounts {
   files: number
   folders: number
   links: number
@@ -13,8 +13,8 @@ export interface Counts {
   bytes: number
 }
 
-export function createCount(): { counts: Counts; add(entry: Pick<Entry, 'type' | 'size'>): void } {
-  const counts: Counts = { files: 0, folders: 0, links: 0, others: 0, bytes: 0 }
+export function createTreeCounter(): { counts: TreeCounts; add(entry: Pick<TreeEntry, 'type' | 'size'>): void } {
+  const counts: TreeCounts = { files: 0, folders: 0, links: 0, others: 0, bytes: 0 }
   return {
     counts,
     add({ type, size }) {
@@ -27,7 +27,7 @@ export function createCount(): { counts: Counts; add(entry: Pick<Entry, 'type' |
   }
 }
 
-export function inventoryOf(counts: Counts, digest: string, git?: GitState): Inventory {
+export function buildInventory(counts: TreeCounts, digest: string, git?: GitState): Inventory {
   return {
     tree: { ...counts },
     index: { digest },
@@ -36,7 +36,7 @@ export function inventoryOf(counts: Counts, digest: string, git?: GitState): Inv
 }
 
 /** Returns the counts from a manifest's inventory, or undefined if it has none. */
-export function recordedCounts(inventory: Inventory | undefined): Counts | undefined {
+export function getRecordedCounts(inventory: Inventory | undefined): TreeCounts | undefined {
   const tree = inventory?.['tree']
-  return tree && (Object.fromEntries(Object.entries(tree).map(([name, value]) => [name, Number(value)])) as unknown as Counts)
+  return tree && (Object.fromEntries(Object.entries(tree).map(([name, value]) => [name, Number(value)])) as unknown as TreeCounts)
 }

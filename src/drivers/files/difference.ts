@@ -1,140 +1,143 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { readChunks } from '../../process/local-files.ts'
-import type { Difference } from '../driver.ts'
-import { sideBySide } from './compare.ts'
-import type { Entry } from './entries.ts'
-import { ancestorsOf, below, shown } from './names.ts'
-import { matchAbove } from './patterns.ts'
-import { type Picks, picked } from './picks.ts'
-import { SecretScan } from './secrets.ts'
-import { EVERYTHING, type Selection } from './selection.ts'
-import { entryAt, fits, isGone, lookAt, nothingPassed, statTree } from './walk.ts'
+import type { RestoreDiff } from '../driver.ts'
+import { mergeJoinTrees } from './compare.ts'
+import type { TreeEntry } from './entries.ts'
+import { listAncestors, toAbsoluteBytes, formatPath } from './names.ts'
+import { matchPathOrAncestor } from './patterns.ts'
+import { type RequestedPaths, filterRequestedEntries } from './picks.ts'
+import { SecretScanner } from './secrets.ts'
+import { SELECT_ALL, type FileSelection } from './selection.ts'
+import { statEntry, isWithinAge, isMissingPathError, statIfExists, createWalkReport, statTree } from './walk.ts'
 
-export type Change =
-  | { change: 'added'; wanted: Entry }
-  | { change: 'changed'; wanted: Entry; there: Entry; why: string }
-  | { change: 'same'; wanted: Entry; there: Entry }
-  | { change: 'removed'; there: Entry }
+export type TreeChange =
+  | { change: 'added'; wanted: TreeEntry }
+  | { change: 'changed'; wanted: TreeEntry; there: TreeEntry; why: string }
+  | { change: 'same'; wanted: TreeEntry; there: TreeEntry }
+  | { change: 'removed'; there: TreeEntry }
   /** The file is missing from the recovery point because backups omit it, for example as a secret. A restore does not delete it. */
-  | { change: 'kept'; there: Entry }
+  | { change: 'kept'; there: TreeEntry }
 
-export interface Comparing {
+export interface TreeComparison {
   root: string
-  selection: Selection
+  selection: FileSelection
   /** The selection at the time of the backup. Live files outside it are kept, even if the source selects them now. */
-  recorded: Selection
-  picks: Picks
-  entries: AsyncIterable<Entry>
+  recorded: FileSelection
+  picks: RequestedPaths
+  entries: AsyncIterable<TreeEntry>
 }
 
 /** Yields the changes in walk order, excluding the root directory. */
-export async function* changesOf({ root, selection, recorded, picks, entries }: Comparing): AsyncGenerator<Change> {
-  const live = (await lookAt(root, '.')) ? statTree(root, selection) : nothing()
-  const there = only(live, ({ path }) => path !== '.' && picks.takes(path))
-  const wanted = only(picked(entries, picks), ({ path }) => path !== '.')
-  for await (const pair of sideBySide(wanted, there)) {
-    const { wanted: one } = pair
+export async function* listChanges({ root, selection, recorded, picks, entries }: TreeComparison): AsyncGenerator<TreeChange> {
+  const live = (await statIfExists(root, '.')) ? statTree(root, selection) : noEntries()
+  const actual = filterEntries(live, ({ path }) => path !== '.' && picks.takes(path))
+  const expected = filterEntries(filterRequestedEntries(entries, picks), ({ path }) => path !== '.')
+  for await (const pair of mergeJoinTrees(expected, actual)) {
+    const { wanted: indexed } = pair
     // The source may exclude a file now that the backup contains. It must be kept before it is overwritten, like any other.
-    const other = pair.there ?? (one && one.type !== 'folder' ? await entryAt(root, one.path) : undefined)
-    if (one && other) {
-      const why = await differs(root, one, other)
-      yield why === undefined ? { change: 'same', wanted: one, there: other } : { change: 'changed', wanted: one, there: other, why }
-    } else if (one) yield { change: 'added', wanted: one }
-    else if (other && picks.chosen(other.path))
+    const existing = pair.there ?? (indexed && indexed.type !== 'folder' ? await statEntry(root, indexed.path) : undefined)
+    if (indexed && existing) {
+      const why = await describeEntryDifference(root, indexed, existing)
+      yield why === undefined
+        ? { change: 'same', wanted: indexed, there: existing }
+        : { change: 'changed', wanted: indexed, there: existing, why }
+    } else if (indexed) yield { change: 'added', wanted: indexed }
+    else if (existing && picks.chosen(existing.path))
       yield {
-        change: (await wasOmitted(root, recorded, other)) || (await isSecret(root, selection, other)) ? 'kept' : 'removed',
-        there: other,
+        change: (await wasOmitted(root, recorded, existing)) || (await isSecret(root, selection, existing)) ? 'kept' : 'removed',
+        there: existing,
       }
   }
 }
 
-async function* nothing(): AsyncGenerator<Entry> {}
+async function* noEntries(): AsyncGenerator<TreeEntry> {}
 
-async function* only(entries: AsyncIterable<Entry>, fits: (entry: Entry) => boolean): AsyncGenerator<Entry> {
-  for await (const entry of entries) if (fits(entry)) yield entry
+async function* filterEntries(entries: AsyncIterable<TreeEntry>, predicate: (entry: TreeEntry) => boolean): AsyncGenerator<TreeEntry> {
+  for await (const entry of entries) if (predicate(entry)) yield entry
 }
 
 /**
  * Describes how a live entry differs from the index, or returns undefined if it does not. A different modification time alone is ignored.
  */
-async function differs(root: string, wanted: Entry, there: Entry): Promise<string | undefined> {
-  const shared = wanted.type === 'hard link'
-  if ((shared ? 'file' : wanted.type) !== there.type) return `a ${there.type} instead of a ${shared ? 'file' : wanted.type}`
-  if (shared && !(await sameFile(root, wanted))) return `does not share its file with ${shown(wanted.target ?? '')}`
-  if (wanted.target !== there.target && !shared) return 'links to something else'
-  if (wanted.mode !== there.mode && wanted.type !== 'link') return `mode ${octal(there.mode)} instead of ${octal(wanted.mode)}`
-  if (process.getuid?.() === 0 && (wanted.uid !== there.uid || wanted.gid !== there.gid))
-    return `owner ${there.uid}:${there.gid} instead of ${wanted.uid}:${wanted.gid}`
-  if (wanted.type !== 'file') return undefined
-  if (wanted.size !== there.size) return `${there.size} bytes instead of ${wanted.size}`
+async function describeEntryDifference(root: string, expected: TreeEntry, actual: TreeEntry): Promise<string | undefined> {
+  const isHardLink = expected.type === 'hard link'
+  if ((isHardLink ? 'file' : expected.type) !== actual.type) return `a ${actual.type} instead of a ${isHardLink ? 'file' : expected.type}`
+  if (isHardLink && !(await isLinkedToTarget(root, expected))) return `does not share its file with ${formatPath(expected.target ?? '')}`
+  if (expected.target !== actual.target && !isHardLink) return 'links to something else'
+  if (expected.mode !== actual.mode && expected.type !== 'link')
+    return `mode ${formatMode(actual.mode)} instead of ${formatMode(expected.mode)}`
+  if (process.getuid?.() === 0 && (expected.uid !== actual.uid || expected.gid !== actual.gid))
+    return `owner ${actual.uid}:${actual.gid} instead of ${expected.uid}:${expected.gid}`
+  if (expected.type !== 'file') return undefined
+  if (expected.size !== actual.size) return `${actual.size} bytes instead of ${expected.size}`
   // Like rsync, assume that the content is unchanged if the size and the modification time (in nanoseconds) are equal.
-  if (wanted.mtime === there.mtime) return undefined
-  return (await digestBelow(root, there)) === wanted.blake3 ? undefined : 'other contents'
+  if (expected.mtime === actual.mtime) return undefined
+  return (await hashEntryContent(root, actual)) === expected.blake3 ? undefined : 'other contents'
 }
 
-const octal = (mode: number): string => mode.toString(8).padStart(4, '0')
+const formatMode = (mode: number): string => mode.toString(8).padStart(4, '0')
 
-async function sameFile(root: string, { path, target = path }: Entry): Promise<boolean> {
-  const [one, other] = [await lookAt(root, path), await lookAt(root, target)]
+async function isLinkedToTarget(root: string, { path, target = path }: TreeEntry): Promise<boolean> {
+  const [one, other] = [await statIfExists(root, path), await statIfExists(root, target)]
   return one !== undefined && other !== undefined && one.ino === other.ino && one.dev === other.dev
 }
 
-const read = (root: string, { path }: Entry): AsyncIterable<Buffer> => readChunks(below(root, path))
+const readEntryContent = (root: string, { path }: TreeEntry): AsyncIterable<Buffer> => readChunks(toAbsoluteBytes(root, path))
 
-async function digestBelow(root: string, entry: Entry): Promise<string> {
+async function hashEntryContent(root: string, entry: TreeEntry): Promise<string> {
   const hasher = new Blake3Hasher()
-  for await (const bytes of read(root, entry)) hasher.update(bytes)
+  for await (const bytes of readEntryContent(root, entry)) hasher.update(bytes)
   return hasher.digest('hex')
 }
 
 /** True if a backup with this selection leaves out the live entry. */
-async function wasOmitted(root: string, selection: Selection, entry: Entry): Promise<boolean> {
+async function wasOmitted(root: string, selection: FileSelection, entry: TreeEntry): Promise<boolean> {
   const { path, type } = entry
-  if (selection.leftOut(path, type) || ancestorsOf(path).some((folder) => selection.leftOut(folder, 'folder'))) return true
-  if (selection.include && matchAbove(selection.include, path) === undefined) return true
-  if (selection.age && type !== 'folder' && !(await fits(root, path, selection.age))) return true
+  if (selection.leftOut(path, type) || listAncestors(path).some((folder) => selection.leftOut(folder, 'folder'))) return true
+  if (selection.include && matchPathOrAncestor(selection.include, path) === undefined) return true
+  if (selection.age && type !== 'folder' && !(await isWithinAge(root, path, selection.age))) return true
   return isSecret(root, selection, entry)
 }
 
-async function isSecret(root: string, selection: Selection, entry: Entry): Promise<boolean> {
+async function isSecret(root: string, selection: FileSelection, entry: TreeEntry): Promise<boolean> {
   if (entry.type !== 'file' || !selection.scanned(entry.path)) return false
-  const scan = new SecretScan()
+  const scan = new SecretScanner()
   try {
-    for await (const bytes of read(root, entry)) {
+    for await (const bytes of readEntryContent(root, entry)) {
       scan.add(bytes)
       if (scan.found !== undefined) return true
     }
   } catch (error) {
-    if (!isGone(error)) throw error
+    if (!isMissingPathError(error)) throw error
   }
   return false
 }
 
-const NAMED = 20
+const MAX_LISTED_CHANGES = 20
 
-export async function differenceOf(comparing: Comparing, target: string): Promise<Difference> {
-  const difference: Difference = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
-  for await (const one of changesOf(comparing)) {
+export async function summarizeChanges(comparison: TreeComparison, target: string): Promise<RestoreDiff> {
+  const difference: RestoreDiff = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
+  for await (const one of listChanges(comparison)) {
     if (one.change === 'kept') continue
     difference[one.change] += 1
-    if (one.change === 'same' || difference.changes.length >= NAMED) continue
+    if (one.change === 'same' || difference.changes.length >= MAX_LISTED_CHANGES) continue
     const { path } = one.change === 'removed' ? one.there : one.wanted
-    difference.changes.push({ change: one.change, name: shown(path), ...(one.change === 'changed' && { why: one.why }) })
+    difference.changes.push({ change: one.change, name: formatPath(path), ...(one.change === 'changed' && { why: one.why }) })
   }
   return difference
 }
 
 /** True if the restore has no existing files to keep, so that it can replace the root directory with a rename. */
-export async function isWhole(comparing: Comparing): Promise<boolean> {
-  const passed = nothingPassed()
+export async function canReplaceWholeTree(comparison: TreeComparison): Promise<boolean> {
+  const walkReport = createWalkReport()
   let all = 0
-  for await (const _ of statTree(comparing.root, EVERYTHING, passed)) all += 1
+  for await (const _ of statTree(comparison.root, SELECT_ALL, walkReport)) all += 1
   // Start at 1, because `all` includes the root directory and the changes do not.
   let seen = 1
-  for await (const { change } of changesOf(comparing)) {
+  for await (const { change } of listChanges(comparison)) {
     if (change === 'kept') return false
     if (change !== 'added') seen += 1
   }
-  return seen === all && passed.omissions.list().length === 0
+  return seen === all && walkReport.omissions.list().length === 0
 }

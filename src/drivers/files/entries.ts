@@ -1,11 +1,11 @@
 /** Formats, parses and joins the index of a directory tree, which has one JSON line per file or directory in walk order. */
 import type { BigIntStats } from 'node:fs'
 import { type BytePath, fromBytes, fromText, toBytes } from './names.ts'
-import type { Member, MemberType } from './tar-header.ts'
+import type { TarMember, TarMemberType } from './tar-header.ts'
 
-export interface Entry {
+export interface TreeEntry {
   path: BytePath
-  type: MemberType
+  type: TarMemberType
   mode: number
   uid: number
   gid: number
@@ -17,7 +17,7 @@ export interface Entry {
   blake3?: string
 }
 
-export function entryOf({ path, type, mode, uid, gid, size, mtime, target, attributes }: Member, blake3?: string): Entry {
+export function entryFromMember({ path, type, mode, uid, gid, size, mtime, target, attributes }: TarMember, blake3?: string): TreeEntry {
   return {
     path,
     type,
@@ -25,7 +25,7 @@ export function entryOf({ path, type, mode, uid, gid, size, mtime, target, attri
     uid,
     gid,
     size,
-    mtime: plainTime(mtime),
+    mtime: normalizeTime(mtime),
     ...(target !== undefined && { target }),
     ...(attributes && { attributes }),
     ...(blake3 && { blake3 }),
@@ -33,7 +33,7 @@ export function entryOf({ path, type, mode, uid, gid, size, mtime, target, attri
 }
 
 /** Builds an entry from `lstat` data, without a content hash. */
-export function entryOfStat(path: BytePath, type: MemberType, stat: BigIntStats, target?: BytePath): Entry {
+export function entryFromStat(path: BytePath, type: TarMemberType, stat: BigIntStats, target?: BytePath): TreeEntry {
   return {
     path,
     type,
@@ -41,63 +41,63 @@ export function entryOfStat(path: BytePath, type: MemberType, stat: BigIntStats,
     uid: Number(stat.uid),
     gid: Number(stat.gid),
     size: type === 'file' ? Number(stat.size) : 0,
-    mtime: timeOf(stat.mtimeNs),
+    mtime: formatNanoseconds(stat.mtimeNs),
     ...(target !== undefined && { target }),
   }
 }
 
 /** Removes trailing zeros from the fraction, giving for example `1795293095.5`. */
-function plainTime(mtime: string): string {
+function normalizeTime(mtime: string): string {
   return mtime.includes('.') ? mtime.replace(/\.?0+$/, '') : mtime
 }
 
-export function timeOf(nanoseconds: bigint): string {
+export function formatNanoseconds(nanoseconds: bigint): string {
   const [sign, whole] = nanoseconds < 0n ? ['-', -nanoseconds] : ['', nanoseconds]
-  return plainTime(`${sign}${whole / 1_000_000_000n}.${String(whole % 1_000_000_000n).padStart(9, '0')}`)
+  return normalizeTime(`${sign}${whole / 1_000_000_000n}.${String(whole % 1_000_000_000n).padStart(9, '0')}`)
 }
 
 /** Encodes a path as a JSON field. A path that is not valid UTF-8 is stored in base64, and `Base64` is appended to the field name. */
-function nameFields(field: string, path: BytePath | undefined): Record<string, string> {
+function encodePathField(field: string, path: BytePath | undefined): Record<string, string> {
   if (path === undefined) return {}
   const bytes = toBytes(path)
   const text = bytes.toString('utf8')
   return Buffer.from(text, 'utf8').equals(bytes) ? { [field]: text } : { [`${field}Base64`]: bytes.toString('base64') }
 }
 
-const nameIn = (line: Record<string, unknown>, field: string): BytePath | undefined => {
+const decodePathField = (line: Record<string, unknown>, field: string): BytePath | undefined => {
   const [text, coded] = [line[field], line[`${field}Base64`]]
   if (typeof text === 'string') return fromText(text)
   return typeof coded === 'string' ? fromBytes(Buffer.from(coded, 'base64')) : undefined
 }
 
-export function lineOf({ path, target, mode, ...entry }: Entry): string {
+export function formatIndexLine({ path, target, mode, ...entry }: TreeEntry): string {
   const octal = mode.toString(8).padStart(4, '0')
-  return `${JSON.stringify({ ...nameFields('path', path), ...entry, mode: octal, ...nameFields('target', target) })}\n`
+  return `${JSON.stringify({ ...encodePathField('path', path), ...entry, mode: octal, ...encodePathField('target', target) })}\n`
 }
 
-export function entryIn(line: string): Entry {
+export function parseIndexLine(line: string): TreeEntry {
   const parsed = JSON.parse(line) as Record<string, unknown>
   const { path: _, pathBase64: __, target: ___, targetBase64: ____, mode, ...rest } = parsed
-  const target = nameIn(parsed, 'target')
+  const target = decodePathField(parsed, 'target')
   const entry = {
-    ...(rest as Omit<Entry, 'path' | 'mode' | 'target'>),
-    path: nameIn(parsed, 'path') ?? '.',
+    ...(rest as Omit<TreeEntry, 'path' | 'mode' | 'target'>),
+    path: decodePathField(parsed, 'path') ?? '.',
     mode: Number.parseInt(String(mode), 8),
   }
   return target === undefined ? entry : { ...entry, target }
 }
 
 /** Parses an index stream in constant memory. */
-export async function* readEntries(stream: AsyncIterable<Buffer>): AsyncGenerator<Entry> {
+export async function* readEntries(stream: AsyncIterable<Buffer>): AsyncGenerator<TreeEntry> {
   let rest = Buffer.alloc(0)
   for await (const chunk of stream) {
     const bytes = rest.length > 0 ? Buffer.concat([rest, chunk]) : chunk
     let at = 0
     for (let end = bytes.indexOf(10, at); end >= 0; end = bytes.indexOf(10, at)) {
-      yield entryIn(bytes.toString('utf8', at, end))
+      yield parseIndexLine(bytes.toString('utf8', at, end))
       at = end + 1
     }
     rest = Buffer.from(bytes.subarray(at))
   }
-  if (rest.length > 0) yield entryIn(rest.toString('utf8'))
+  if (rest.length > 0) yield parseIndexLine(rest.toString('utf8'))
 }

@@ -10,103 +10,110 @@ import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { digestOfFile } from '../common/file-digest.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
-import { type Entry, entryOf, readEntries } from './entries.ts'
+import { type TreeEntry, entryFromMember, readEntries } from './entries.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { keyProblem, unwrapping } from './gpg.ts'
-import { ancestorsOf, type BytePath, pathBelow, shown } from './names.ts'
-import type { Picks } from './picks.ts'
-import { extractCommand } from './tar-commands.ts'
-import { passTar } from './tar-reader.ts'
+import { toMissingKeyError, getDecryptCommands } from './gpg.ts'
+import { listAncestors, type BytePath, toFsPath, formatPath } from './names.ts'
+import type { RequestedPaths } from './picks.ts'
+import { tarExtractCommand } from './tar-commands.ts'
+import { filterTar } from './tar-reader.ts'
 
-export interface Point {
+export interface TreeRestoreInput {
   manifest: Manifest
   source: ArtifactSource
   gpg: FilesSourceConfig['gpg']
   context: DriverContext
 }
 
-export const entriesIn = (file: string): AsyncGenerator<Entry> => readEntries(createReadStream(file, { highWaterMark: 256 * 1024 }))
+export const readIndexFile = (file: string): AsyncGenerator<TreeEntry> => readEntries(createReadStream(file, { highWaterMark: 256 * 1024 }))
 
 /** Downloads the index to `file`. Throws INTEGRITY if its digest differs from the manifest. */
-export async function fetchIndex({ manifest, source, gpg, context }: Point, file: string): Promise<void> {
+export async function fetchIndex({ manifest, source, gpg, context }: TreeRestoreInput, file: string): Promise<void> {
   context.onProgress({ phase: 'index' })
-  const artifact = artifactOf(manifest, 'index')
-  const unwrap = unwrapping(artifact, gpg)
+  const artifact = getArtifactByRole(manifest, 'index')
+  const unwrap = getDecryptCommands(artifact, gpg)
   if (unwrap.length === 0) await source.toFile(artifact, file)
   else
-    await drained(opened(await source.read(artifact), [...unwrap, toFile(file)], context.signal)).catch((error: unknown) => {
-      throw keyProblem(error, artifact)
-    })
+    await drainStream(pipeThrough(await source.read(artifact), [...unwrap, writeFileCommand(file)], context.signal)).catch(
+      (error: unknown) => {
+        throw toMissingKeyError(error, artifact)
+      },
+    )
   context.signal.throwIfAborted()
   const digest = await digestOfFile(file)
-  if (digest !== recordedDigest(manifest))
+  if (digest !== getRecordedIndexDigest(manifest))
     throw new HoldfastError('INTEGRITY', `the index of ${manifest.source}/${manifest.id} does not match its manifest`, {
       object: artifact.key,
     })
 }
 
 /** Streams the index from the repository without writing it to disk. */
-export async function* indexOf({ manifest, source, gpg, context }: Point): AsyncGenerator<Entry> {
-  const artifact = artifactOf(manifest, 'index')
+export async function* streamIndex({ manifest, source, gpg, context }: TreeRestoreInput): AsyncGenerator<TreeEntry> {
+  const artifact = getArtifactByRole(manifest, 'index')
   try {
-    yield* readEntries(opened(await source.read(artifact), unwrapping(artifact, gpg), context.signal) as AsyncIterable<Buffer>)
+    yield* readEntries(pipeThrough(await source.read(artifact), getDecryptCommands(artifact, gpg), context.signal) as AsyncIterable<Buffer>)
   } catch (error) {
-    throw keyProblem(error, artifact)
+    throw toMissingKeyError(error, artifact)
   }
 }
 
-export const recordedDigest = (manifest: Manifest): string | undefined => manifest.inventory?.['index']?.['digest']?.toString()
+export const getRecordedIndexDigest = (manifest: Manifest): string | undefined => manifest.inventory?.['index']?.['digest']?.toString()
 
-const toFile = (file: string): Command => ({ program: 'dd', args: [`of=${file}`, 'bs=1M', 'iflag=fullblock', 'status=none'] })
+const writeFileCommand = (file: string): Command => ({ program: 'dd', args: [`of=${file}`, 'bs=1M', 'iflag=fullblock', 'status=none'] })
 
 /** Extracts the selected paths into `folder`, which must exist. */
-export async function fillTree(point: Point, indexFile: string, folder: string, picks: Picks): Promise<void> {
+export async function extractTree(point: TreeRestoreInput, indexFile: string, folder: string, picks: RequestedPaths): Promise<void> {
   const { manifest, source, gpg, context } = point
-  const artifact = artifactOf(manifest, 'tree')
-  const plain = opened(await source.read(artifact), unwrapping(artifact, gpg), context.signal)
-  const members = Readable.from(held(plain, indexFile, picks, context), { objectMode: false })
+  const artifact = getArtifactByRole(manifest, 'tree')
+  const plain = pipeThrough(await source.read(artifact), getDecryptCommands(artifact, gpg), context.signal)
+  const members = Readable.from(filterAndCheckArchive(plain, indexFile, picks, context), { objectMode: false })
   let failure: unknown
   members.once('error', (error) => {
     failure = error
   })
-  await drained(opened(members, [extractCommand(folder)], context.signal)).catch((error: unknown) => {
+  await drainStream(pipeThrough(members, [tarExtractCommand(folder)], context.signal)).catch((error: unknown) => {
     throw failure instanceof HoldfastError ? failure : error
   })
-  for (const path of picks.helpers) await removeHelper(folder, path, picks)
+  for (const path of picks.helpers) await removeLinkTarget(folder, path, picks)
 }
 
 /** Removes a file that was extracted only as a hard link target, and its unselected parent directories if they are empty. */
-async function removeHelper(folder: string, path: BytePath, { takes }: Picks): Promise<void> {
-  await rm(pathBelow(folder, path))
-  for (const above of ancestorsOf(path).reverse()) {
-    if (takes(above)) return
-    await rmdir(pathBelow(folder, above)).catch((error: NodeJS.ErrnoException) => {
+async function removeLinkTarget(folder: string, path: BytePath, { takes }: RequestedPaths): Promise<void> {
+  await rm(toFsPath(folder, path))
+  for (const ancestor of listAncestors(path).reverse()) {
+    if (takes(ancestor)) return
+    await rmdir(toFsPath(folder, ancestor)).catch((error: NodeJS.ErrnoException) => {
       if (error.code !== 'ENOTEMPTY') throw error
     })
   }
 }
 
 /** Progress is reported after this many bytes. */
-const TELL_BYTES = 8 * 1024 * 1024
+const PROGRESS_BYTES = 8 * 1024 * 1024
 
-async function* held(stream: Readable, indexFile: string, { takes }: Picks, context: DriverContext): AsyncGenerator<Buffer> {
-  const index = entriesIn(indexFile)
-  let told = 0
+async function* filterAndCheckArchive(
+  stream: Readable,
+  indexFile: string,
+  { takes }: RequestedPaths,
+  context: DriverContext,
+): AsyncGenerator<Buffer> {
+  const index = readIndexFile(indexFile)
+  let reportedBytes = 0
   let bytes = 0
   context.onProgress({ phase: 'tree', bytes: 0 })
   try {
-    yield* passTar(stream as AsyncIterable<Buffer>, {
+    yield* filterTar(stream as AsyncIterable<Buffer>, {
       begin: ({ path }) => (takes(path) ? 'pass' : 'drop'),
       async end(member, digest) {
         const { value } = await index.next()
-        const found = entryOf(member, digest)
-        if (!value || !same(value, found))
-          throw new HoldfastError('INTEGRITY', `${shown(member.path)} in the archive differs from the index`, {
-            object: shown(member.path),
+        const found = entryFromMember(member, digest)
+        if (!value || !isSameEntry(value, found))
+          throw new HoldfastError('INTEGRITY', `${formatPath(member.path)} in the archive differs from the index`, {
+            object: formatPath(member.path),
           })
         bytes += member.size
-        if (bytes - told > TELL_BYTES) {
-          told = bytes
+        if (bytes - reportedBytes > PROGRESS_BYTES) {
+          reportedBytes = bytes
           context.onProgress({ phase: 'tree', bytes })
         }
         return true
@@ -119,20 +126,20 @@ async function* held(stream: Readable, indexFile: string, { takes }: Picks, cont
   }
 }
 
-const FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 'target', 'attributes', 'blake3'] as const
+const COMPARED_FIELDS = ['path', 'type', 'mode', 'uid', 'gid', 'size', 'mtime', 'target', 'attributes', 'blake3'] as const
 
-const same = (one: Entry, other: Entry): boolean => FIELDS.every((field) => one[field] === other[field])
+const isSameEntry = (one: TreeEntry, other: TreeEntry): boolean => COMPARED_FIELDS.every((field) => one[field] === other[field])
 
 /** Pipes the stream through the commands. Returns it unchanged if there are none. */
-function opened(stream: Readable, commands: Command[], signal: AbortSignal): Readable {
+function pipeThrough(stream: Readable, commands: Command[], signal: AbortSignal): Readable {
   return commands.length === 0 ? stream : startChain(commands, { stdin: stream, signal }).stdout
 }
 
-async function drained(stream: Readable): Promise<void> {
+async function drainStream(stream: Readable): Promise<void> {
   for await (const chunk of stream) void chunk
 }
 
-function artifactOf(manifest: Manifest, role: string): Artifact {
+function getArtifactByRole(manifest: Manifest, role: string): Artifact {
   const found = manifest.artifacts.find((artifact) => artifact.role === role)
   if (found) return found
   const object = `${manifest.source}/${manifest.id}`

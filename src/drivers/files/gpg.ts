@@ -17,35 +17,35 @@ export interface InnerEncryption {
   innerRecipients: string[]
 }
 
-const command = ({ home }: Pick<Gpg, 'home'>, args: string[]): Command => ({
+const gpgCommand = ({ home }: Pick<Gpg, 'home'>, args: string[]): Command => ({
   program: 'gpg',
   args: ['--batch', '--no-tty', '--quiet', ...args],
   ...(home !== undefined && { env: { GNUPGHOME: home } }),
 })
 
 export const encryptCommand = (gpg: Gpg): Command =>
-  command(gpg, [
+  gpgCommand(gpg, [
     // A configured recipient is trusted. GPG's compression is disabled, because zstd has already compressed the data.
     ...['--trust-model', 'always', '--compress-algo', 'none', '--encrypt'],
     ...gpg.recipients.flatMap((recipient) => ['--recipient', recipient]),
   ])
 
-export const decryptCommand = (gpg: Pick<Gpg, 'home'>): Command => command(gpg, ['--decrypt'])
-export const lookCommand = (gpg: Gpg, recipient: string): Command => command(gpg, ['--list-keys', '--', recipient])
+export const decryptCommand = (gpg: Pick<Gpg, 'home'>): Command => gpgCommand(gpg, ['--decrypt'])
+export const listKeyCommand = (gpg: Gpg, recipient: string): Command => gpgCommand(gpg, ['--list-keys', '--', recipient])
 
 /** Compresses and encrypts the stream if `gpg` is configured. Otherwise returns it unchanged. */
-export function wrapped(stream: Readable, gpg: Gpg | undefined, signal: AbortSignal): { stream: Readable; chain?: Chain } {
+export function encryptIfConfigured(stream: Readable, gpg: Gpg | undefined, signal: AbortSignal): { stream: Readable; chain?: Chain } {
   if (!gpg) return { stream }
   const chain = startChain([{ program: 'zstd', args: ['-q', '-3', '-c'] }, encryptCommand(gpg)], { stdin: stream, signal })
   return { stream: chain.stdout, chain }
 }
 
 /** Returns the commands that decrypt and decompress an artifact, or an empty list if it is not GPG-encrypted. */
-export const unwrapping = (artifact: Artifact, gpg: Gpg | undefined): Command[] =>
+export const getDecryptCommands = (artifact: Artifact, gpg: Gpg | undefined): Command[] =>
   artifact['inner'] === 'gpg' ? [decryptCommand(gpg ?? {}), { program: 'zstd', args: ['-q', '-d', '-c'] }] : []
 
 /** Converts a GPG decryption failure to KEY_MISSING. Returns other errors unchanged. */
-export function keyProblem(error: unknown, artifact: Artifact): unknown {
+export function toMissingKeyError(error: unknown, artifact: Artifact): unknown {
   if (!(error instanceof HoldfastError) || !/No secret key|decryption failed/.test(error.message)) return error
   const recipients = String(artifact['innerRecipients'] ?? '')
   return new HoldfastError('KEY_MISSING', `Cannot decrypt ${artifact.part}: the keyring has no secret key for ${recipients}`, {

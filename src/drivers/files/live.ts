@@ -2,61 +2,61 @@
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { Difference, LiveRestore, Looking, RestoreChoice } from '../driver.ts'
-import { fillAside, removeAside } from './aside.ts'
+import type { RestoreDiff, InPlaceRestore, PointReadContext, DriverRestoreOptions } from '../driver.ts'
+import { stageTree, removeStagingDir } from './aside.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { requireFolder } from './confirm.ts'
-import { differenceOf } from './difference.ts'
-import { indexOf, type Point } from './fill.ts'
-import { picksOf } from './picks.ts'
-import { recordedSelection, selectionOf } from './selection.ts'
+import { requireConfirmedDirectory } from './confirm.ts'
+import { summarizeChanges } from './difference.ts'
+import { streamIndex, type TreeRestoreInput } from './fill.ts'
+import { resolveRequestedPaths } from './picks.ts'
+import { recordedSelection, createFileSelection } from './selection.ts'
 import { requireSpace } from './space.ts'
-import { type Goal, modeOf, swapIn } from './swap.ts'
-import { fingerprintOf, placeOf } from './target.ts'
+import { type TreeSwapTarget, resolveMode, commitStagedTree } from './swap.ts'
+import { getDirectoryFingerprint, inspectDestination } from './target.ts'
 
-const goalOf = (config: FilesSourceConfig, manifest: Manifest): Goal => ({
+const getSwapTarget = (config: FilesSourceConfig, manifest: Manifest): TreeSwapTarget => ({
   root: config.root,
-  selection: selectionOf(config),
+  selection: createFileSelection(config),
   recorded: recordedSelection(manifest),
 })
 
-export function createLive(config: FilesSourceConfig): LiveRestore {
+export function createInPlaceRestore(config: FilesSourceConfig): InPlaceRestore {
   return {
-    fingerprint: async () => fingerprintOf(await placeOf(config.root)),
+    fingerprint: async () => getDirectoryFingerprint(await inspectDestination(config.root)),
     async check(manifest, confirm, choice = {}, looking) {
-      refuseInto(choice)
-      const place = await placeOf(config.root)
-      await requireFolder(place, manifest, confirm, looking && (() => diff(config, manifest, choice, looking)))
-      await requireSpace(place.inside ? place.root : dirname(place.root), manifest)
+      rejectIntoOption(choice)
+      const destination = await inspectDestination(config.root)
+      await requireConfirmedDirectory(destination, manifest, confirm, looking && (() => diffFiles(config, manifest, choice, looking)))
+      await requireSpace(destination.inside ? destination.root : dirname(destination.root), manifest)
     },
     async restoreAside(context, manifest, source, { choice = {} } = { dir: '', choice: {} }) {
-      const place = await placeOf(config.root)
-      const { token } = await fillAside({ manifest, source, gpg: config.gpg, context }, place, choice)
-      return { database: place.root, oid: token, bytes: manifest.sizeBytes }
+      const destination = await inspectDestination(config.root)
+      const { token } = await stageTree({ manifest, source, gpg: config.gpg, context }, destination, choice)
+      return { database: destination.root, oid: token, bytes: manifest.sizeBytes }
     },
     swap: (manifest, confirm, oid, filling) =>
-      swapIn(goalOf(config, manifest), manifest, { confirm, ...(oid !== undefined && { token: oid }) }, filling),
-    removeAside: async (manifest) => removeAside(await placeOf(config.root), manifest.id),
+      commitStagedTree(getSwapTarget(config, manifest), manifest, { confirm, ...(oid !== undefined && { token: oid }) }, filling),
+    removeAside: async (manifest) => removeStagingDir(await inspectDestination(config.root), manifest.id),
   }
 }
 
 /** Reports what a restore would change, without modifying the live tree. */
-export async function diff(
+export async function diffFiles(
   config: FilesSourceConfig,
   manifest: Manifest,
-  choice: RestoreChoice,
-  { context, source }: Looking,
-): Promise<Difference> {
-  const point: Point = { manifest, source, gpg: config.gpg, context }
-  const { root } = await placeOf(config.root)
-  const picks = await picksOf(choice.parts, () => indexOf(point))
-  const found = await differenceOf({ ...goalOf(config, manifest), root, picks, entries: indexOf(point) }, root)
-  return modeOf(choice) === 'replace'
+  choice: DriverRestoreOptions,
+  { context, source }: PointReadContext,
+): Promise<RestoreDiff> {
+  const point: TreeRestoreInput = { manifest, source, gpg: config.gpg, context }
+  const { root } = await inspectDestination(config.root)
+  const picks = await resolveRequestedPaths(choice.parts, () => streamIndex(point))
+  const found = await summarizeChanges({ ...getSwapTarget(config, manifest), root, picks, entries: streamIndex(point) }, root)
+  return resolveMode(choice) === 'replace'
     ? found
     : { ...found, removed: 0, changes: found.changes.filter(({ change }) => change !== 'removed') }
 }
 
-function refuseInto({ into }: RestoreChoice): void {
+function rejectIntoOption({ into }: DriverRestoreOptions): void {
   if (into !== undefined)
     throw new HoldfastError(
       'INPUT_INVALID',

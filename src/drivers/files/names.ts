@@ -12,39 +12,39 @@ export const toBytes = (path: BytePath): Buffer => Buffer.from(path, 'latin1')
 export const fromBytes = (bytes: Buffer): BytePath => bytes.toString('latin1')
 export const fromText = (text: string): BytePath => Buffer.from(text, 'utf8').toString('latin1')
 
-const PLAIN = /^[\x20-\x7e]*$/
+const PRINTABLE_ASCII = /^[\x20-\x7e]*$/
 
 /** Decodes a path as UTF-8. Invalid bytes become the replacement character. */
-export const asText = (path: BytePath): string => (PLAIN.test(path) ? path : toBytes(path).toString('utf8'))
+export const toText = (path: BytePath): string => (PRINTABLE_ASCII.test(path) ? path : toBytes(path).toString('utf8'))
 
 /** Formats a path for a message. A path with control characters is quoted and escaped. */
-export function shown(path: BytePath): string {
-  const text = asText(path)
-  // biome-ignore lint/suspicious/noControlCharactersInRegex: they are what is looked for
+export function formatPath(path: BytePath): string {
+  const text = toText(path)
+  // biome-ignore lint/suspicious/noControlCharactersInRegex: the pattern detects control characters
   return /[\x00-\x1f\x7f]/.test(text) ? JSON.stringify(text) : text
 }
 
 /** Returns the absolute path as a buffer, for the `fs` functions. */
-export const below = (root: string, path: BytePath): Buffer =>
+export const toAbsoluteBytes = (root: string, path: BytePath): Buffer =>
   path === '.' ? Buffer.from(root) : Buffer.concat([Buffer.from(`${root}/`), toBytes(path)])
 
 /** Returns the absolute path as a buffer that is typed as a string, for `fs` functions that accept buffers but are not declared to. */
-export const pathBelow = (root: string, path: BytePath): string => below(root, path) as unknown as string
+export const toFsPath = (root: string, path: BytePath): string => toAbsoluteBytes(root, path) as unknown as string
 
-export const join = (folder: BytePath, name: BytePath): BytePath => (folder === '.' ? name : `${folder}/${name}`)
-export const parentOf = (path: BytePath): BytePath => {
+export const joinBytePath = (folder: BytePath, name: BytePath): BytePath => (folder === '.' ? name : `${folder}/${name}`)
+export const getParent = (path: BytePath): BytePath => {
   const end = path.lastIndexOf('/')
   return end < 0 ? '.' : path.slice(0, end)
 }
 
 /** Returns the ancestor directories, outermost first, excluding the root. */
-export function ancestorsOf(path: BytePath): BytePath[] {
+export function listAncestors(path: BytePath): BytePath[] {
   const words = path.split('/')
   return words.slice(1).map((_, index) => words.slice(0, index + 1).join('/'))
 }
 
 /** Compares paths in walk order: a directory before its contents, and siblings in byte order. Negative if `a` comes first. */
-export function compareInWalk(a: BytePath, b: BytePath): number {
+export function compareWalkOrder(a: BytePath, b: BytePath): number {
   if (a === b) return 0
   if (a === '.' || b === '.') return a === '.' ? -1 : 1
   const [one, other] = [a.replaceAll('/', '\0'), b.replaceAll('/', '\0')]
@@ -52,9 +52,9 @@ export function compareInWalk(a: BytePath, b: BytePath): number {
 }
 
 /** A message lists at most this many paths. */
-const NAMED = 20
+const MAX_LISTED_PATHS = 20
 
-export function listed(paths: readonly BytePath[], count = paths.length): string {
-  const names = paths.slice(0, NAMED).map(shown).join(', ')
-  return count > NAMED ? `${names} and ${count - NAMED} more` : names
+export function formatPathList(paths: readonly BytePath[], count = paths.length): string {
+  const names = paths.slice(0, MAX_LISTED_PATHS).map(formatPath).join(', ')
+  return count > MAX_LISTED_PATHS ? `${names} and ${count - MAX_LISTED_PATHS} more` : names
 }

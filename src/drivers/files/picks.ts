@@ -1,10 +1,10 @@
 import { HoldfastError } from '../../core/errors.ts'
-import type { Entry } from './entries.ts'
-import { ancestorsOf, type BytePath } from './names.ts'
-import { matchAbove, patternsOf } from './patterns.ts'
+import type { TreeEntry } from './entries.ts'
+import { listAncestors, type BytePath } from './names.ts'
+import { matchPathOrAncestor, compilePatterns } from './patterns.ts'
 
 /** The archive members that a restore extracts: the requested paths, their parent directories and their hard link targets. */
-export interface Picks {
+export interface RequestedPaths {
   /** True if the path was requested. In contrast, `takes` also accepts parent directories and hard link targets. */
   chosen(path: BytePath): boolean
   takes(path: BytePath): boolean
@@ -14,21 +14,24 @@ export interface Picks {
   helpers: ReadonlySet<BytePath>
 }
 
-export const EVERYTHING_PICKED: Picks = { chosen: () => true, takes: () => true, whole: true, helpers: new Set() }
+export const ALL_PATHS: RequestedPaths = { chosen: () => true, takes: () => true, whole: true, helpers: new Set() }
 
 /** Resolves the requested patterns against the index. Throws NOT_FOUND if a pattern matches no path. */
-export async function picksOf(parts: readonly string[] | undefined, index: () => AsyncIterable<Entry>): Promise<Picks> {
-  if (parts === undefined) return EVERYTHING_PICKED
-  const patterns = patternsOf(parts)
+export async function resolveRequestedPaths(
+  parts: readonly string[] | undefined,
+  index: () => AsyncIterable<TreeEntry>,
+): Promise<RequestedPaths> {
+  if (parts === undefined) return ALL_PATHS
+  const patterns = compilePatterns(parts)
   const matched = new Set<string>()
   const folders = new Set<BytePath>()
-  const shared = new Set<BytePath>()
-  const chosen = (path: BytePath) => matchAbove(patterns, path) !== undefined
+  const linkTargets = new Set<BytePath>()
+  const chosen = (path: BytePath) => matchPathOrAncestor(patterns, path) !== undefined
   for await (const { path, type, target } of index()) {
-    for (const text of parts) if (!matched.has(text) && matchAbove(patternsOf([text]), path) !== undefined) matched.add(text)
+    for (const text of parts) if (!matched.has(text) && matchPathOrAncestor(compilePatterns([text]), path) !== undefined) matched.add(text)
     if (!chosen(path)) continue
-    for (const folder of ancestorsOf(path)) folders.add(folder)
-    if (type === 'hard link' && target !== undefined && !chosen(target)) shared.add(target)
+    for (const folder of listAncestors(path)) folders.add(folder)
+    if (type === 'hard link' && target !== undefined && !chosen(target)) linkTargets.add(target)
   }
   const missing = parts.filter((text) => !matched.has(text))
   if (missing.length > 0)
@@ -36,15 +39,18 @@ export async function picksOf(parts: readonly string[] | undefined, index: () =>
       object: missing[0],
       next: 'give a file name, or a path relative to the root of the source',
     })
-  return { chosen, whole: false, takes: (path) => chosen(path) || folders.has(path) || shared.has(path), helpers: shared }
+  return { chosen, whole: false, takes: (path) => chosen(path) || folders.has(path) || linkTargets.has(path), helpers: linkTargets }
 }
 
 /**
  * Yields the index entries as they should appear after a partial restore. If the target of a hard link was not requested, the first
  * requested link becomes the regular file.
  */
-export async function* picked(entries: AsyncIterable<Entry>, { takes, helpers }: Picks): AsyncGenerator<Entry> {
-  const first = new Map<BytePath, Entry>()
+export async function* filterRequestedEntries(
+  entries: AsyncIterable<TreeEntry>,
+  { takes, helpers }: RequestedPaths,
+): AsyncGenerator<TreeEntry> {
+  const first = new Map<BytePath, TreeEntry>()
   for await (const entry of entries) {
     if (!takes(entry.path)) continue
     if (helpers.has(entry.path)) {

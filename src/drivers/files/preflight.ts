@@ -1,42 +1,42 @@
 /** Read-only checks before a backup of files: GNU tar, the selected files, GPG keys and the git repository. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { repositoryOf } from './git.ts'
-import { lookCommand } from './gpg.ts'
-import { selectionOf } from './selection.ts'
-import { nothingPassed, statTree } from './walk.ts'
+import { findGitRepository } from './git.ts'
+import { listKeyCommand } from './gpg.ts'
+import { createFileSelection } from './selection.ts'
+import { createWalkReport, statTree } from './walk.ts'
 
-type Finding = Preflight['findings'][number]
+type Finding = PreflightResult['findings'][number]
 
 /** The preflight stops after this many files, so that a large tree is not walked twice. */
-const LOOK_AT = 50_000
+const MAX_SAMPLED_FILES = 50_000
 
-export async function preflight(config: FilesSourceConfig, context: DriverContext): Promise<Preflight> {
+export async function preflight(config: FilesSourceConfig, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  const versions: Record<string, string> = { tar: await tarVersion(context.signal) }
-  const passed = nothingPassed()
+  const versions: Record<string, string> = { tar: await getTarVersion(context.signal) }
+  const walkReport = createWalkReport()
   let files = 0
   let bytes = 0
-  let all = true
-  for await (const { type, size } of statTree(config.root, selectionOf(config), passed)) {
+  let isComplete = true
+  for await (const { type, size } of statTree(config.root, createFileSelection(config), walkReport)) {
     context.signal.throwIfAborted()
     files += type === 'file' ? 1 : 0
     bytes += size
-    all = files < LOOK_AT
-    if (!all) break
+    isComplete = files < MAX_SAMPLED_FILES
+    if (!isComplete) break
   }
   const findings = [
-    selected(config, files, all),
-    all ? unmatched(config, passed.matched) : undefined,
-    ...(await Promise.all((config.gpg?.recipients ?? []).map((recipient) => gpgFinding(config, recipient, context.signal)))),
-    await gitFinding(config, context.signal),
+    checkHasFiles(config, files, isComplete),
+    isComplete ? checkIncludePatterns(config, walkReport.matched) : undefined,
+    ...(await Promise.all((config.gpg?.recipients ?? []).map((recipient) => checkGpgRecipient(config, recipient, context.signal)))),
+    await checkGitRepository(config, context.signal),
   ]
   return { versions, estimateBytes: bytes, findings: findings.filter((finding) => finding !== undefined) }
 }
 
-async function tarVersion(signal: AbortSignal): Promise<string> {
+async function getTarVersion(signal: AbortSignal): Promise<string> {
   const { stdout } = await run({ program: 'tar', args: ['--version'] }, { signal })
   const version = /^tar \(GNU tar\) (\S+)/.exec(stdout)?.[1]
   if (version) return version
@@ -47,20 +47,20 @@ async function tarVersion(signal: AbortSignal): Promise<string> {
 }
 
 /** This check is not required, because the safety backup must succeed even if the directory has lost all its files. */
-function selected({ root }: FilesSourceConfig, files: number, all: boolean): Finding {
+function checkHasFiles({ root }: FilesSourceConfig, files: number, isComplete: boolean): Finding {
   const ok = files > 0
   return {
     name: 'files',
     ok,
     required: false,
     report: 'byCapture',
-    detail: ok ? `${files}${all ? '' : ' and more'} below ${root}` : `${root} has no files to back up`,
+    detail: ok ? `${files}${isComplete ? '' : ' and more'} below ${root}` : `${root} has no files to back up`,
     next: 'check root, include and exclude of the source',
   }
 }
 
 /** An `include` pattern without matches usually means a typo or a deleted file. */
-function unmatched({ include = [] }: FilesSourceConfig, matched: ReadonlySet<string>): Finding | undefined {
+function checkIncludePatterns({ include = [] }: FilesSourceConfig, matched: ReadonlySet<string>): Finding | undefined {
   const empty = include.filter((pattern) => !matched.has(pattern))
   if (include.length === 0) return undefined
   return {
@@ -73,9 +73,9 @@ function unmatched({ include = [] }: FilesSourceConfig, matched: ReadonlySet<str
   }
 }
 
-async function gpgFinding({ gpg }: FilesSourceConfig, recipient: string, signal: AbortSignal): Promise<Finding | undefined> {
+async function checkGpgRecipient({ gpg }: FilesSourceConfig, recipient: string, signal: AbortSignal): Promise<Finding | undefined> {
   if (!gpg) return undefined
-  const problem = await run(lookCommand(gpg, recipient), { signal }).then(
+  const problem = await run(listKeyCommand(gpg, recipient), { signal }).then(
     () => undefined,
     (error: unknown) => messageOf(error),
   )
@@ -88,9 +88,9 @@ async function gpgFinding({ gpg }: FilesSourceConfig, recipient: string, signal:
   }
 }
 
-async function gitFinding({ root, git }: FilesSourceConfig, signal: AbortSignal): Promise<Finding | undefined> {
+async function checkGitRepository({ root, git }: FilesSourceConfig, signal: AbortSignal): Promise<Finding | undefined> {
   if (!git.commit) return undefined
-  const found = await repositoryOf(root, signal)
+  const found = await findGitRepository(root, signal)
   return {
     name: 'git',
     ok: found !== undefined,

@@ -2,26 +2,26 @@
 import { basename, dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSource, DriverContext, Restored, RestoreChoice } from '../driver.ts'
+import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { fillAside, removeAside } from './aside.ts'
-import { entriesIn, fetchIndex, fillTree, indexOf, type Point } from './fill.ts'
-import { EVERYTHING, recordedSelection } from './selection.ts'
+import { stageTree, removeStagingDir } from './aside.ts'
+import { readIndexFile, fetchIndex, extractTree, streamIndex, type TreeRestoreInput } from './fill.ts'
+import { SELECT_ALL, recordedSelection } from './selection.ts'
 import { requireSpace } from './space.ts'
-import { requireEmpty, swapIn } from './swap.ts'
-import { fingerprintOf, type Place, placeOf, removeNote } from './target.ts'
-import { picksOf } from './picks.ts'
-import { indexIn, makeScratch, makeTree, removeScratch } from './scratch.ts'
+import { requireEmpty, commitStagedTree } from './swap.ts'
+import { getDirectoryFingerprint, type TreeDestination, inspectDestination, removeEmptyKeptDir } from './target.ts'
+import { resolveRequestedPaths } from './picks.ts'
+import { getIndexPath, makeScratch, createTreeDir, removeScratch } from './scratch.ts'
 
 export async function restoreScratch(
   config: FilesSourceConfig,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, choice = {} }: { dir: string; choice?: RestoreChoice },
-): Promise<Restored> {
+  { dir, choice = {} }: { dir: string; choice?: DriverRestoreOptions },
+): Promise<RestoreOutput> {
   if (choice.into !== undefined) return restoreInto(config, { manifest, source, gpg: config.gpg, context }, choice.into, { dir, choice })
   if (choice.mode !== undefined && choice.mode !== 'empty')
     throw new HoldfastError('INPUT_INVALID', `--mode ${choice.mode} needs a folder to restore into`, {
@@ -31,15 +31,15 @@ export async function restoreScratch(
   try {
     await makeScratch(dir)
     await requireSpace(dir, manifest)
-    const point: Point = { manifest, source, gpg: config.gpg, context }
-    await fetchIndex(point, indexIn(dir))
-    const picks = await picksOf(choice.parts, () => entriesIn(indexIn(dir)))
-    const tree = await makeTree(dir)
-    await fillTree(point, indexIn(dir), tree, picks)
+    const point: TreeRestoreInput = { manifest, source, gpg: config.gpg, context }
+    await fetchIndex(point, getIndexPath(dir))
+    const picks = await resolveRequestedPaths(choice.parts, () => readIndexFile(getIndexPath(dir)))
+    const tree = await createTreeDir(dir)
+    await extractTree(point, getIndexPath(dir), tree, picks)
     context.signal.throwIfAborted()
     const name = basename(config.root) || '/'
     return {
-      target: { kind: 'scratch', dir, connection: tree, database: name, connect: `ls -la ${shellWord(tree)}` },
+      target: { kind: 'scratch', dir, connection: tree, database: name, connect: `ls -la ${quoteShellArg(tree)}` },
       bytes: manifest.sizeBytes,
     }
   } catch (error) {
@@ -53,29 +53,35 @@ export async function restoreScratch(
  */
 async function restoreInto(
   config: FilesSourceConfig,
-  point: Point,
+  point: TreeRestoreInput,
   into: string,
-  { dir, choice: { mode = 'empty', parts } }: { dir: string; choice: RestoreChoice },
-): Promise<Restored> {
+  { dir, choice: { mode = 'empty', parts } }: { dir: string; choice: DriverRestoreOptions },
+): Promise<RestoreOutput> {
   const { manifest, context, source } = point
-  const place = await placeOf(into)
-  await refuseLive(config, into, place)
-  const choice: RestoreChoice = { mode, ...(parts && { parts }) }
-  await requireSpace(place.inside ? place.root : dirname(place.root), manifest)
-  const picks = await picksOf(parts, () => indexOf(point))
-  const goal = { root: place.root, selection: EVERYTHING, recorded: recordedSelection(manifest) }
-  if (mode === 'empty') await requireEmpty(place, { ...goal, picks, entries: indexOf(point) })
-  const { token } = await fillAside(point, place, choice)
+  const destination = await inspectDestination(into)
+  await rejectLiveOverlap(config, into, destination)
+  const choice: DriverRestoreOptions = { mode, ...(parts && { parts }) }
+  await requireSpace(destination.inside ? destination.root : dirname(destination.root), manifest)
+  const picks = await resolveRequestedPaths(parts, () => streamIndex(point))
+  const target = { root: destination.root, selection: SELECT_ALL, recorded: recordedSelection(manifest) }
+  if (mode === 'empty') await requireEmpty(destination, { ...target, picks, entries: streamIndex(point) })
+  const { token } = await stageTree(point, destination, choice)
   try {
-    await swapIn(goal, manifest, { confirm: fingerprintOf(place), token }, { context, source, dir, choice })
+    await commitStagedTree(target, manifest, { confirm: getDirectoryFingerprint(destination), token }, { context, source, dir, choice })
     // The marker is not needed here, because a retry sees that the directory already has the right contents.
-    await removeNote(place, basename(dir))
+    await removeEmptyKeptDir(destination, basename(dir))
   } catch (error) {
-    await removeAside(await placeOf(into), manifest.id)
+    await removeStagingDir(await inspectDestination(into), manifest.id)
     throw error
   }
   return {
-    target: { kind: 'beside', dir, connection: place.root, database: basename(place.root), connect: `ls -la ${shellWord(place.root)}` },
+    target: {
+      kind: 'beside',
+      dir,
+      connection: destination.root,
+      database: basename(destination.root),
+      connect: `ls -la ${quoteShellArg(destination.root)}`,
+    },
     bytes: manifest.sizeBytes,
   }
 }
@@ -84,12 +90,12 @@ async function restoreInto(
  * Rejects a relative path, and a destination that overlaps the live tree. Overwriting the live tree requires a restore in place, with
  * confirmation and a safety backup.
  */
-async function refuseLive(config: FilesSourceConfig, into: string, { root }: Place): Promise<void> {
-  const live = (await placeOf(config.root)).root
-  const within = (path: string, folder: string) => path === folder || path.startsWith(folder === '/' ? '/' : `${folder}/`)
+async function rejectLiveOverlap(config: FilesSourceConfig, into: string, { root }: TreeDestination): Promise<void> {
+  const live = (await inspectDestination(config.root)).root
+  const isWithin = (path: string, folder: string) => path === folder || path.startsWith(folder === '/' ? '/' : `${folder}/`)
   const why = !into.startsWith('/')
     ? 'is not a full path'
-    : within(root, live) || within(live, root)
+    : isWithin(root, live) || isWithin(live, root)
       ? `overlaps with the live folder ${live}`
       : undefined
   if (why)

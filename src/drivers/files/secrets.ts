@@ -28,19 +28,19 @@ export const SECRET_RULES: readonly SecretRule[] = [
 ]
 
 /** A prefilter that is about four times as fast as the full rules. Most files do not match it. */
-const BEGINNING =
+const PREFILTER =
   /-----BEGIN |AGE-SECRET-KEY-1|A[KS]IA|[Ss][Ee][Cc][Rr][Ee][Tt]|gh[pousr]_|github_pat_|glpat-|xox[abeprs]-|[sr]k_live_|AIza|hv[sb]\.|npm_|pypi-AgEI|SG\./
 
 /** Returns the name of the first rule that matches the text. */
-export function secretIn(text: string): string | undefined {
-  return BEGINNING.test(text) ? SECRET_RULES.find(({ pattern }) => pattern.test(text))?.name : undefined
+export function detectSecret(text: string): string | undefined {
+  return PREFILTER.test(text) ? SECRET_RULES.find(({ pattern }) => pattern.test(text))?.name : undefined
 }
 
 /** This many bytes of the previous chunk are scanned again, because a secret may span two chunks. */
-const OVERLAP = 256
+const OVERLAP_BYTES = 256
 
 /** Scans a file for secrets, chunk by chunk. */
-export class SecretScan {
+export class SecretScanner {
   #tail = ''
   #found: string | undefined
 
@@ -51,7 +51,7 @@ export class SecretScan {
   add(bytes: Buffer): void {
     if (this.#found !== undefined) return
     const text = this.#tail + bytes.toString('latin1')
-    this.#found = secretIn(text)
-    this.#tail = text.slice(-OVERLAP)
+    this.#found = detectSecret(text)
+    this.#tail = text.slice(-OVERLAP_BYTES)
   }
 }

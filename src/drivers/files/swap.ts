@@ -3,76 +3,81 @@ import { lstat, mkdir, stat } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { syncFileSystem } from '../common/sync-file-system.ts'
-import type { DriverContext, Filling, RestoreChoice, Swapped } from '../driver.ts'
+import type { DriverContext, InPlaceCommitContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { madeAgain } from './aside.ts'
-import { requireFolder } from './confirm.ts'
-import { changesOf, type Comparing, isWhole } from './difference.ts'
-import { entriesIn } from './fill.ts'
-import { picksOf } from './picks.ts'
-import { indexIn, removeScratch, treeIn } from './scratch.ts'
-import type { Selection } from './selection.ts'
-import { dress, swapFiles } from './swap-files.ts'
+import { staleAttemptError } from './aside.ts'
+import { requireConfirmedDirectory } from './confirm.ts'
+import { listChanges, type TreeComparison, canReplaceWholeTree } from './difference.ts'
+import { readIndexFile } from './fill.ts'
+import { resolveRequestedPaths } from './picks.ts'
+import { getIndexPath, removeScratch, getTreePath } from './scratch.ts'
+import type { FileSelection } from './selection.ts'
+import { applyModeAndOwner, swapFiles } from './swap-files.ts'
 import {
-  ABSENT,
-  asideOf,
+  ABSENT_SUFFIX,
+  getStagingDir,
   isConfirmed,
-  isNothing,
-  keptBy,
-  keptName,
-  type Place,
-  placeOf,
-  readSwapping,
+  isKeptDirEmpty,
+  findCompletedSwap,
+  chooseKeptDir,
+  type TreeDestination,
+  inspectDestination,
+  readSwapJournal,
   readToken,
-  type Swapping,
-  makeNote,
-  writeSwapping,
+  type TreeSwapJournal,
+  writeRunMarker,
+  writeSwapJournal,
 } from './target.ts'
 
 /** The destination of a restore, and the selections that decide which existing files it may remove. */
-export interface Goal {
+export interface TreeSwapTarget {
   root: string
-  selection: Selection
+  selection: FileSelection
   /** The selection at the time of the backup. */
-  recorded: Selection
+  recorded: FileSelection
 }
 
 /**
  * Returns the restore mode. By default, a full restore removes files that are not in the recovery point, and a partial restore keeps them.
  */
-export const modeOf = ({ mode, parts }: RestoreChoice): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
+export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' => mode ?? (parts ? 'upsert' : 'replace')
 
-export interface Confirmed {
+export interface TreeSwapConfirmation {
   confirm: string
   token?: string
 }
 
-export async function swapIn(goal: Goal, manifest: Manifest, { confirm, token }: Confirmed, filling?: Filling): Promise<Swapped> {
-  if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of files in place needs the id of its run', { object: goal.root })
+export async function commitStagedTree(
+  target: TreeSwapTarget,
+  manifest: Manifest,
+  { confirm, token }: TreeSwapConfirmation,
+  filling?: InPlaceCommitContext,
+): Promise<InPlaceCommitResult> {
+  if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of files in place needs the id of its run', { object: target.root })
   const { context, choice } = filling
   const run = basename(filling.dir)
-  const place = await placeOf(goal.root)
-  const dir = asideOf(place, manifest.id)
-  let swapping = await readSwapping(dir)
-  if (!swapping) {
-    const done = await keptBy(place, run, confirm)
-    if (done) return swapped(place, done)
-    await requireFolder(place, manifest, confirm)
+  const destination = await inspectDestination(target.root)
+  const dir = getStagingDir(destination, manifest.id)
+  let journal = await readSwapJournal(dir)
+  if (!journal) {
+    const done = await findCompletedSwap(destination, run, confirm)
+    if (done) return buildSwapResult(destination, done)
+    await requireConfirmedDirectory(destination, manifest, confirm)
     await requireToken(dir, token)
-    swapping = { ...(await wayOf(goal, place, dir, choice)), confirmed: confirm }
+    journal = { ...(await planSwap(target, destination, dir, choice)), confirmed: confirm }
     // The staged files must be on disk before they replace anything.
     await syncFileSystem(dir)
-    await writeSwapping(dir, swapping)
+    await writeSwapJournal(dir, journal)
   }
   await requireToken(dir, token)
   context.onProgress({ phase: 'swap' })
-  if (swapping.how === 'rename') await renameWhole(place, dir, swapping, run)
-  else await renameEach(goal, dir, swapping, { context, choice, run })
+  if (journal.how === 'rename') await swapWholeTree(destination, dir, journal, run)
+  else await swapFileByFile(target, dir, journal, { context, choice, run })
   await removeScratch(dir)
-  return swapped(place, swapping.kept)
+  return buildSwapResult(destination, journal.kept)
 }
 
 async function requireToken(dir: string, token: string | undefined): Promise<void> {
@@ -82,25 +87,30 @@ async function requireToken(dir: string, token: string | undefined): Promise<voi
       object: dir,
       next: 'start the restore again',
     })
-  if (token !== undefined && found !== token) throw madeAgain(dir)
+  if (token !== undefined && found !== token) throw staleAttemptError(dir)
 }
 
 /**
  * Chooses `rename` if the root directory can be replaced as a whole. Otherwise chooses `files`, which preserves files outside the
  * selection.
  */
-async function wayOf(goal: Goal, place: Place, dir: string, choice: RestoreChoice): Promise<Pick<Swapping, 'how' | 'kept'>> {
-  const kept = await keptName(place)
-  const comparing = await comparingOf(goal, dir, choice)
-  const mode = modeOf(choice)
-  if (mode === 'empty') await requireEmpty(place, comparing)
-  const whole = comparing.picks.whole && (mode === 'replace' || !place.stat) && !place.inside
-  return { how: whole && (!place.stat || (await isWhole(comparing))) ? 'rename' : 'files', kept }
+async function planSwap(
+  target: TreeSwapTarget,
+  destination: TreeDestination,
+  dir: string,
+  choice: DriverRestoreOptions,
+): Promise<Pick<TreeSwapJournal, 'how' | 'kept'>> {
+  const kept = await chooseKeptDir(destination)
+  const comparison = await createComparison(target, dir, choice)
+  const mode = resolveMode(choice)
+  if (mode === 'empty') await requireEmpty(destination, comparison)
+  const whole = comparison.picks.whole && (mode === 'replace' || !destination.stat) && !destination.inside
+  return { how: whole && (!destination.stat || (await canReplaceWholeTree(comparison))) ? 'rename' : 'files', kept }
 }
 
-export async function requireEmpty({ root, stat: there }: Place, comparing: Comparing): Promise<void> {
-  if (!there) return
-  for await (const { change } of changesOf(comparing)) {
+export async function requireEmpty({ root, stat: rootStat }: TreeDestination, comparison: TreeComparison): Promise<void> {
+  if (!rootStat) return
+  for await (const { change } of listChanges(comparison)) {
     // Identical files are allowed, because an earlier attempt of this restore may have written them.
     if (change === 'added' || change === 'same') continue
     throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${root}: it is not empty`, {
@@ -110,17 +120,21 @@ export async function requireEmpty({ root, stat: there }: Place, comparing: Comp
   }
 }
 
-async function comparingOf({ root, selection, recorded }: Goal, dir: string, { parts }: RestoreChoice): Promise<Comparing> {
-  const entries = () => entriesIn(indexIn(dir))
-  return { root, selection, recorded, picks: await picksOf(parts, entries), entries: entries() }
+async function createComparison(
+  { root, selection, recorded }: TreeSwapTarget,
+  dir: string,
+  { parts }: DriverRestoreOptions,
+): Promise<TreeComparison> {
+  const entries = () => readIndexFile(getIndexPath(dir))
+  return { root, selection, recorded, picks: await resolveRequestedPaths(parts, entries), entries: entries() }
 }
 
 /**
  * Swaps the directories with two renames. The root is briefly missing in between, because Node.js has no call to exchange two paths
  * atomically.
  */
-async function renameWhole({ root }: Place, dir: string, { kept, confirmed }: Swapping, run: string): Promise<void> {
-  if (!(await lstat(treeIn(dir)).catch(ifMissing(undefined)))) return
+async function swapWholeTree({ root }: TreeDestination, dir: string, { kept, confirmed }: TreeSwapJournal, run: string): Promise<void> {
+  if (!(await lstat(getTreePath(dir)).catch(ifMissing(undefined)))) return
   const old = await stat(root, { bigint: true }).catch(ifMissing(undefined))
   if (old && !isConfirmed(old, confirmed))
     throw new HoldfastError('SOURCE_UNFIT', `${root} is no longer the folder that was confirmed: another one has taken its place`, {
@@ -128,53 +142,53 @@ async function renameWhole({ root }: Place, dir: string, { kept, confirmed }: Sw
       next: `compare ${root}, ${kept} and ${dir} before you start again`,
     })
   if (old) await renameDurably(root, kept)
-  else if (confirmed.endsWith(ABSENT)) await makeNote(kept, run)
-  await renameDurably(treeIn(dir), root)
+  else if (confirmed.endsWith(ABSENT_SUFFIX)) await writeRunMarker(kept, run)
+  await renameDurably(getTreePath(dir), root)
 }
 
-async function renameEach(
-  goal: Goal,
+async function swapFileByFile(
+  target: TreeSwapTarget,
   dir: string,
-  { kept }: Swapping,
-  { context, choice, run }: { context: DriverContext; choice: RestoreChoice; run: string },
+  { kept }: TreeSwapJournal,
+  { context, choice, run }: { context: DriverContext; choice: DriverRestoreOptions; run: string },
 ): Promise<void> {
-  await mkdir(goal.root, { recursive: true })
+  await mkdir(target.root, { recursive: true })
   await mkdir(kept, { recursive: true, mode: 0o700 })
   const swap = {
-    root: goal.root,
-    tree: treeIn(dir),
+    root: target.root,
+    tree: getTreePath(dir),
     kept,
-    remove: modeOf(choice) === 'replace',
+    remove: resolveMode(choice) === 'replace',
     signal: context.signal,
     onDone: (done: number) => {
       if (done % 500 === 0) context.onProgress({ phase: 'swap' })
     },
   }
-  const comparing = await comparingOf(goal, dir, choice)
-  await swapFiles(changesOf(comparing), swap).catch((error: unknown) => {
+  const comparison = await createComparison(target, dir, choice)
+  await swapFiles(listChanges(comparison), swap).catch((error: unknown) => {
     if (context.signal.aborted) throw error
-    const said = `${goal.root} was only partly replaced: ${messageOf(error)}`
-    throw new HoldfastError(error instanceof HoldfastError ? error.code : 'PROCESS_FAILED', said, {
-      object: goal.root,
+    const message = `${target.root} was only partly replaced: ${messageOf(error)}`
+    throw new HoldfastError(error instanceof HoldfastError ? error.code : 'PROCESS_FAILED', message, {
+      object: target.root,
       cause: error,
       next: `repair what the message names and start the restore again; the files that were replaced so far are in ${kept}`,
     })
   })
-  if (comparing.picks.whole && modeOf(choice) !== 'upsert') await dressRoot(goal.root, dir)
-  await syncFileSystem(goal.root)
-  await makeNote(kept, run)
+  if (comparison.picks.whole && resolveMode(choice) !== 'upsert') await applyRootModeAndOwner(target.root, dir)
+  await syncFileSystem(target.root)
+  await writeRunMarker(kept, run)
 }
 
 /** Applies the mode and owner of the first index entry, which is the root directory. */
-async function dressRoot(root: string, dir: string): Promise<void> {
-  for await (const entry of entriesIn(indexIn(dir))) return dress(root, entry)
+async function applyRootModeAndOwner(root: string, dir: string): Promise<void> {
+  for await (const entry of readIndexFile(getIndexPath(dir))) return applyModeAndOwner(root, entry)
 }
 
-async function swapped({ root }: Place, kept: string): Promise<Swapped> {
-  const nothing = await isNothing(kept)
-  const [old, now] = [shellWord(kept), shellWord(root)]
-  const notes = nothing
+async function buildSwapResult({ root }: TreeDestination, kept: string): Promise<InPlaceCommitResult> {
+  const isEmpty = await isKeptDirEmpty(kept)
+  const [old, now] = [quoteShellArg(kept), quoteShellArg(root)]
+  const notes = isEmpty
     ? `nothing was replaced. To delete the empty copy: rm -r ${old}`
     : `the old files are kept in ${kept}. To compare: diff -r ${old} ${now}. To delete them: rm -r ${old}`
-  return { database: root, ...(!nothing && { keptAs: kept }), notes: [notes] }
+  return { database: root, ...(!isEmpty && { keptAs: kept }), notes: [notes] }
 }

@@ -1,12 +1,12 @@
 import type { Command } from '../../process/command.ts'
 
-const ATTRIBUTES = ['--acls', '--xattrs', '--xattrs-include=*']
+const ATTRIBUTE_ARGS = ['--acls', '--xattrs', '--xattrs-include=*']
 
 /**
  * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves numeric owners,
  * extended attributes, ACLs and sparse files.
  */
-export function createCommand(root: string): Command {
+export function tarCreateCommand(root: string): Command {
   return {
     program: 'tar',
     args: [
@@ -16,7 +16,7 @@ export function createCommand(root: string): Command {
       // Access and change times would make two archives of the same tree differ.
       '--pax-option=delete=atime,delete=ctime',
       '--numeric-owner',
-      ...ATTRIBUTES,
+      ...ATTRIBUTE_ARGS,
       '--sparse',
       '--quoting-style=escape',
       '--warning=no-file-ignored',
@@ -32,7 +32,7 @@ export function createCommand(root: string): Command {
 }
 
 /** Builds the tar command that extracts its standard input into `folder`. Owners are restored only if the worker runs as root. */
-export function extractCommand(folder: string): Command {
+export function tarExtractCommand(folder: string): Command {
   const owners = process.getuid?.() === 0 ? '--same-owner' : '--no-same-owner'
   return {
     program: 'tar',
@@ -46,7 +46,7 @@ export function extractCommand(folder: string): Command {
       owners,
       '--same-permissions',
       '--delay-directory-restore',
-      ...ATTRIBUTES,
+      ...ATTRIBUTE_ARGS,
       '--quoting-style=escape',
       '--warning=no-timestamp',
     ],

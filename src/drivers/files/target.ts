@@ -8,12 +8,12 @@ import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, 
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { stamp } from '../../core/ids.ts'
+import { formatKeyTimestamp } from '../../core/ids.ts'
 import { syncFolder, writeDurably, writeSynced } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { ownName } from './selection.ts'
+import { getInternalDirName } from './selection.ts'
 
-export interface Place {
+export interface TreeDestination {
   /** The path with symbolic links resolved. It need not exist. */
   root: string
   /** Undefined if the directory does not exist. */
@@ -25,8 +25,8 @@ export interface Place {
   inside: boolean
 }
 
-export async function placeOf(given: string): Promise<Place> {
-  const root = await resolved(given)
+export async function inspectDestination(given: string): Promise<TreeDestination> {
+  const root = await resolveSymlinks(given)
   const found = await stat(root, { bigint: true }).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined
     throw error
@@ -36,8 +36,8 @@ export async function placeOf(given: string): Promise<Place> {
       object: root,
       next: 'move it away, or correct root of the source',
     })
-  const above = await stat(dirname(root), { bigint: true }).catch(() => undefined)
-  if (!above)
+  const parent = await stat(dirname(root), { bigint: true }).catch(() => undefined)
+  if (!parent)
     throw new HoldfastError('SOURCE_UNFIT', `the folder ${dirname(root)} does not exist`, {
       object: dirname(root),
       next: `mount it, or create it: mkdir -p ${dirname(root)}`,
@@ -46,30 +46,30 @@ export async function placeOf(given: string): Promise<Place> {
     () => true,
     () => false,
   )
-  return { root, stat: found, inside: found !== undefined && (found.dev !== above.dev || !writable) }
+  return { root, stat: found, inside: found !== undefined && (found.dev !== parent.dev || !writable) }
 }
 
 /** Resolves symbolic links even if the final target is missing, as it is in the middle of a swap. */
-async function resolved(path: string): Promise<string> {
+async function resolveSymlinks(path: string): Promise<string> {
   const target = await readlink(path).catch(() => undefined)
-  if (target !== undefined) return realpath(path).catch(() => resolved(resolve(dirname(path), target)))
+  if (target !== undefined) return realpath(path).catch(() => resolveSymlinks(resolve(dirname(path), target)))
   return realpath(path).catch(async () => join(await realpath(dirname(path)).catch(() => dirname(path)), basename(path)))
 }
 
-export const ABSENT = ':absent'
+export const ABSENT_SUFFIX = ':absent'
 
 /** Identifies the destination by host, path, device and inode. A directory that is recreated with another inode gets a new fingerprint. */
-export const fingerprintOf = ({ root, stat: found }: Place): string =>
-  `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT}`
+export const getDirectoryFingerprint = ({ root, stat: found }: TreeDestination): string =>
+  `${hostname()}:${root}${found ? `:${found.dev}-${found.ino}` : ABSENT_SUFFIX}`
 
 /** Returns the staging directory for the recovery point `id`. Every attempt gets the same path. */
-export const asideOf = ({ root, inside }: Place, id: string): string =>
-  inside ? join(root, ownName('restore', id)) : `${root}_restore_${id}`
+export const getStagingDir = ({ root, inside }: TreeDestination, id: string): string =>
+  inside ? join(root, getInternalDirName('restore', id)) : `${root}_restore_${id}`
 
 /** Returns an unused, timestamped path for keeping the replaced files. */
-export async function keptName({ root, inside }: Place, at = new Date()): Promise<string> {
-  const when = stamp(at).slice(0, 15).replace('T', '_')
-  const name = inside ? join(root, ownName('pre_restore', when)) : `${root}_pre_restore_${when}`
+export async function chooseKeptDir({ root, inside }: TreeDestination, at = new Date()): Promise<string> {
+  const when = formatKeyTimestamp(at).slice(0, 15).replace('T', '_')
+  const name = inside ? join(root, getInternalDirName('pre_restore', when)) : `${root}_pre_restore_${when}`
   for (let number = 1; ; number += 1) {
     const free = number === 1 ? name : `${name}_${number}`
     if (!(await lstat(free).catch(ifMissing(undefined)))) return free
@@ -77,25 +77,25 @@ export async function keptName({ root, inside }: Place, at = new Date()): Promis
 }
 
 /** Lists the directories with files that earlier restores replaced. */
-async function keptFolders({ root, inside }: Place): Promise<string[]> {
-  const [folder, beginning] = inside ? [root, ownName('pre_restore', '')] : [dirname(root), `${basename(root)}_pre_restore_`]
-  return (await readdir(folder)).filter((name) => name.startsWith(beginning)).map((name) => join(folder, name))
+async function listKeptDirs({ root, inside }: TreeDestination): Promise<string[]> {
+  const [folder, prefix] = inside ? [root, getInternalDirName('pre_restore', '')] : [dirname(root), `${basename(root)}_pre_restore_`]
+  return (await readdir(folder)).filter((name) => name.startsWith(prefix)).map((name) => join(folder, name))
 }
 
 /** Written to the staging directory before the swap starts, so that a retry continues with the same plan. */
-export interface Swapping {
+export interface TreeSwapJournal {
   how: 'rename' | 'files'
   kept: string
   /** The fingerprint that the operator confirmed. */
   confirmed: string
 }
 
-const NOTE = '.holdfast-kept'
+const RUN_MARKER_FILE = '.holdfast-kept'
 
 /** Writes the run ID into the `kept` directory, so that a retry can tell that this run has already done the swap. */
-export async function makeNote(kept: string, run: string): Promise<void> {
+export async function writeRunMarker(kept: string, run: string): Promise<void> {
   await mkdir(kept, { recursive: true, mode: 0o700 })
-  await writeSynced(join(kept, NOTE), run, 0o644)
+  await writeSynced(join(kept, RUN_MARKER_FILE), run, 0o644)
   await syncFolder(kept)
   await syncFolder(dirname(kept))
 }
@@ -104,11 +104,11 @@ export async function makeNote(kept: string, run: string): Promise<void> {
  * Returns the `kept` directory of a swap that has already happened: either the confirmed directory itself after its rename, or a directory
  * with this run's marker.
  */
-export async function keptBy(place: Place, run: string, confirm: string): Promise<string | undefined> {
-  for (const folder of await keptFolders(place)) {
+export async function findCompletedSwap(destination: TreeDestination, run: string, confirm: string): Promise<string | undefined> {
+  for (const folder of await listKeptDirs(destination)) {
     const found = await stat(folder, { bigint: true }).catch(ifMissing(undefined))
     if (found && isConfirmed(found, confirm)) return folder
-    if ((await readFile(join(folder, NOTE), 'utf8').catch(ifMissing(undefined))) === run) return folder
+    if ((await readFile(join(folder, RUN_MARKER_FILE), 'utf8').catch(ifMissing(undefined))) === run) return folder
   }
   return undefined
 }
@@ -116,34 +116,35 @@ export async function keptBy(place: Place, run: string, confirm: string): Promis
 export const isConfirmed = ({ dev, ino }: BigIntStats, confirm: string): boolean => confirm.endsWith(`:${dev}-${ino}`)
 
 /** True if the `kept` directory is missing or has only the run marker, which means that no file was replaced. */
-export async function isNothing(kept: string): Promise<boolean> {
+export async function isKeptDirEmpty(kept: string): Promise<boolean> {
   const names = await readdir(kept).catch(ifMissing<string[]>([]))
-  return names.every((name) => name === NOTE)
+  return names.every((name) => name === RUN_MARKER_FILE)
 }
 
 /** Removes this run's `kept` directory if it contains only the marker. */
-export async function removeNote(place: Place, run: string): Promise<void> {
-  const kept = await keptBy(place, run, '')
-  if (kept !== undefined && (await isNothing(kept))) await rm(kept, { recursive: true })
+export async function removeEmptyKeptDir(destination: TreeDestination, run: string): Promise<void> {
+  const kept = await findCompletedSwap(destination, run, '')
+  if (kept !== undefined && (await isKeptDirEmpty(kept))) await rm(kept, { recursive: true })
 }
 
-const TOKEN = 'token'
-const SWAPPING = 'swapping.json'
+const TOKEN_FILE = 'token'
+const JOURNAL_FILE = 'swapping.json'
 
 /** Marks a staging directory with a random token that identifies the current attempt. */
-export async function writeToken(aside: string): Promise<string> {
+export async function writeToken(stagingDir: string): Promise<string> {
   const token = randomUUID()
-  await writeFile(join(aside, TOKEN), token)
+  await writeFile(join(stagingDir, TOKEN_FILE), token)
   return token
 }
 
-export const readToken = (aside: string): Promise<string | undefined> => readFile(join(aside, TOKEN), 'utf8').catch(ifMissing(undefined))
+export const readToken = (stagingDir: string): Promise<string | undefined> =>
+  readFile(join(stagingDir, TOKEN_FILE), 'utf8').catch(ifMissing(undefined))
 
-export async function writeSwapping(aside: string, swapping: Swapping): Promise<void> {
-  await writeDurably(join(aside, SWAPPING), JSON.stringify(swapping))
+export async function writeSwapJournal(stagingDir: string, journal: TreeSwapJournal): Promise<void> {
+  await writeDurably(join(stagingDir, JOURNAL_FILE), JSON.stringify(journal))
 }
 
-export async function readSwapping(aside: string): Promise<Swapping | undefined> {
-  const text = await readFile(join(aside, SWAPPING), 'utf8').catch(ifMissing(undefined))
-  return text === undefined ? undefined : (JSON.parse(text) as Swapping)
+export async function readSwapJournal(stagingDir: string): Promise<TreeSwapJournal | undefined> {
+  const text = await readFile(join(stagingDir, JOURNAL_FILE), 'utf8').catch(ifMissing(undefined))
+  return text === undefined ? undefined : (JSON.parse(text) as TreeSwapJournal)
 }

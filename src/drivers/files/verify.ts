@@ -1,57 +1,70 @@
 /** Verifies a restored tree by indexing it again and comparing the result with the stored index, then runs the user-defined checks. */
 import { messageOf } from '../../core/errors.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { digestOfFile } from '../common/file-digest.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
-import { archive } from './archive.ts'
-import { userAssertions } from './assertions.ts'
-import { sideBySide } from './compare.ts'
-import { type Counts, createCount, recordedCounts } from './count.ts'
-import type { Entry } from './entries.ts'
-import { entriesIn, recordedDigest } from './fill.ts'
-import { type BytePath, listed } from './names.ts'
-import { indexIn } from './scratch.ts'
-import { EVERYTHING } from './selection.ts'
-import { statTree, walk } from './walk.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import { archiveTree } from './archive.ts'
+import { runUserChecks } from './assertions.ts'
+import { mergeJoinTrees } from './compare.ts'
+import { type TreeCounts, createTreeCounter, getRecordedCounts } from './count.ts'
+import type { TreeEntry } from './entries.ts'
+import { readIndexFile, getRecordedIndexDigest } from './fill.ts'
+import { type BytePath, formatPathList } from './names.ts'
+import { getIndexPath } from './scratch.ts'
+import { SELECT_ALL } from './selection.ts'
+import { statTree, walkTree } from './walk.ts'
 
-export interface VerifyOptions {
+export interface FilesVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
-export async function verify(context: DriverContext, manifest: Manifest, target: Target, options: VerifyOptions): Promise<Assertion[]> {
-  const index = await indexAssertion(manifest, target)
+export async function verify(
+  context: DriverContext,
+  manifest: Manifest,
+  target: RestoredInstance,
+  options: FilesVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const index = await checkIndex(manifest, target)
   const content = index.ok
-    ? await compared(context, manifest, target, options.depth).catch((error: unknown) => unreadable(context, error))
+    ? await checkTree(context, manifest, target, options.depth).catch((error: unknown) => toUnreadableCheck(context, error))
     : []
-  return [index, ...content, ...(await userAssertions(target.connection, options.assertions, context.signal))]
+  return [index, ...content, ...(await runUserChecks(target.connection, options.assertions, context.signal))]
 }
 
-function unreadable(context: DriverContext, error: unknown): Assertion[] {
+function toUnreadableCheck(context: DriverContext, error: unknown): VerificationCheck[] {
   if (context.signal.aborted) throw error
   return [{ name: 'tree', ok: false, expected: 'readable', actual: messageOf(error) }]
 }
 
-async function indexAssertion(manifest: Manifest, { dir }: Target): Promise<Assertion> {
-  const expected = recordedDigest(manifest) ?? 'recorded in the manifest'
-  const actual = await digestOfFile(indexIn(dir)).catch(messageOf)
+async function checkIndex(manifest: Manifest, { dir }: RestoredInstance): Promise<VerificationCheck> {
+  const expected = getRecordedIndexDigest(manifest) ?? 'recorded in the manifest'
+  const actual = await digestOfFile(getIndexPath(dir)).catch(messageOf)
   return { name: 'index', ok: actual === expected, expected, actual }
 }
 
-async function compared(context: DriverContext, manifest: Manifest, target: Target, depth: VerifyOptions['depth']): Promise<Assertion[]> {
-  const { counts, add } = createCount()
-  const differences = await differencesOf(entriesIn(indexIn(target.dir)), treeEntries(target.connection, depth, context), { depth, add })
-  const recorded = recordedCounts(manifest.inventory)
-  return [equal('counts', recorded ? said(recorded) : 'recorded in the manifest', said(counts)), ...differences]
+async function checkTree(
+  context: DriverContext,
+  manifest: Manifest,
+  target: RestoredInstance,
+  depth: FilesVerifyOptions['depth'],
+): Promise<VerificationCheck[]> {
+  const { counts, add } = createTreeCounter()
+  const differences = await compareTrees(readIndexFile(getIndexPath(target.dir)), scanTree(target.connection, depth, context), {
+    depth,
+    add,
+  })
+  const recorded = getRecordedCounts(manifest.inventory)
+  return [checkEqual('counts', recorded ? formatCounts(recorded) : 'recorded in the manifest', formatCounts(counts)), ...differences]
 }
 
 /** Yields the entries of a tree on disk. At depth `full`, runs the tree through tar to hash the contents. */
-export async function* treeEntries(root: string, depth: VerifyOptions['depth'], context: DriverContext): AsyncGenerator<Entry> {
+export async function* scanTree(root: string, depth: FilesVerifyOptions['depth'], context: DriverContext): AsyncGenerator<TreeEntry> {
   const { signal } = context
-  if (depth === 'restore') return yield* statTree(root, EVERYTHING)
-  const ready: Entry[] = []
+  if (depth === 'restore') return yield* statTree(root, SELECT_ALL)
+  const ready: TreeEntry[] = []
   let seen = 0
-  const archiving = archive({ root, list: walk(root, EVERYTHING), signal, onEntry: (entry) => void ready.push(entry) }, {})
+  const archiving = archiveTree({ root, list: walkTree(root, SELECT_ALL), signal, onEntry: (entry) => void ready.push(entry) }, {})
   for await (const _ of archiving) {
     seen += ready.length
     if (seen > 2000) context.onProgress({ phase: 'compare' })
@@ -62,7 +75,7 @@ export async function* treeEntries(root: string, depth: VerifyOptions['depth'], 
 }
 
 /** The properties that are compared for each path, keyed by the name of their check. */
-const ASPECTS: Readonly<Record<string, { depths: readonly VerifyOptions['depth'][]; of(entry: Entry): unknown }>> = {
+const ENTRY_CHECKS: Readonly<Record<string, { depths: readonly FilesVerifyOptions['depth'][]; of(entry: TreeEntry): unknown }>> = {
   types: { depths: ['restore', 'full'], of: ({ type, target }) => `${type} ${type === 'link' || type === 'hard link' ? target : ''}` },
   contents: { depths: ['full'], of: ({ size, blake3 }) => `${size} ${blake3}` },
   'modes and owners': { depths: ['full'], of: ({ mode, uid, gid }) => (process.getuid?.() === 0 ? `${mode} ${uid}:${gid}` : `${mode}`) },
@@ -70,7 +83,7 @@ const ASPECTS: Readonly<Record<string, { depths: readonly VerifyOptions['depth']
   'attributes and ACLs': { depths: ['full'], of: ({ attributes }) => attributes },
 }
 
-interface Found {
+interface Mismatches {
   count: number
   paths: BytePath[]
 }
@@ -79,40 +92,45 @@ interface Found {
  * Compares two trees and returns one check per property. For a partial restore, pass `whole: false` to ignore the modification times of
  * directories, which change during it.
  */
-export async function differencesOf(
-  wanted: AsyncIterable<Entry>,
-  there: AsyncIterable<Entry>,
-  { depth, add, whole = true }: { depth: VerifyOptions['depth']; add?(entry: Entry): void; whole?: boolean },
-): Promise<Assertion[]> {
-  const aspects = Object.entries(ASPECTS).filter(([, { depths }]) => depths.includes(depth))
+export async function compareTrees(
+  expected: AsyncIterable<TreeEntry>,
+  actual: AsyncIterable<TreeEntry>,
+  { depth, add, whole = true }: { depth: FilesVerifyOptions['depth']; add?(entry: TreeEntry): void; whole?: boolean },
+): Promise<VerificationCheck[]> {
+  const aspects = Object.entries(ENTRY_CHECKS).filter(([, { depths }]) => depths.includes(depth))
   const names = ['nothing is missing', 'nothing is added', ...aspects.map(([name]) => name)]
-  const found = new Map<string, Found>(names.map((name) => [name, { count: 0, paths: [] }]))
-  const note = (name: string, { path }: Entry) => {
+  const found = new Map<string, Mismatches>(names.map((name) => [name, { count: 0, paths: [] }]))
+  const recordMismatch = (name: string, { path }: TreeEntry) => {
     const one = found.get(name)
     if (!one) return
     one.count += 1
     if (one.paths.length < 20) one.paths.push(path)
   }
-  for await (const pair of sideBySide(wanted, there)) {
+  for await (const pair of mergeJoinTrees(expected, actual)) {
     if (pair.there) add?.(pair.there)
-    if (pair.wanted && !pair.there) note('nothing is missing', pair.wanted)
-    if (!pair.wanted && pair.there) note('nothing is added', pair.there)
+    if (pair.wanted && !pair.there) recordMismatch('nothing is missing', pair.wanted)
+    if (!pair.wanted && pair.there) recordMismatch('nothing is added', pair.there)
     const { wanted: one, there: other } = pair
     for (const [name, { of }] of aspects) {
       if (!one || !other || (!whole && name === 'times' && one.type === 'folder')) continue
-      if (of(comparable(one, depth)) !== of(comparable(other, depth))) note(name, other)
+      if (of(normalizeForDepth(one, depth)) !== of(normalizeForDepth(other, depth))) recordMismatch(name, other)
     }
   }
   return [...found].map(([name, { count, paths }]) =>
-    equal(name, '0 differ', count === 0 ? '0 differ' : `${count} differ: ${listed(paths, count)}`),
+    checkEqual(name, '0 differ', count === 0 ? '0 differ' : `${count} differ: ${formatPathList(paths, count)}`),
   )
 }
 
 /** At depth `restore`, hard links are compared as regular files, because only the tar pass detects them. */
-const comparable = (entry: Entry, depth: VerifyOptions['depth']): Entry =>
+const normalizeForDepth = (entry: TreeEntry, depth: FilesVerifyOptions['depth']): TreeEntry =>
   depth === 'restore' && entry.type === 'hard link' ? { ...entry, type: 'file' } : entry
 
-const said = ({ files, folders, links, others, bytes }: Counts) =>
+const formatCounts = ({ files, folders, links, others, bytes }: TreeCounts) =>
   `${files} files, ${folders} folders, ${links} links, ${others} others, ${bytes} bytes`
 
-const equal = (name: string, expected: string, actual: string): Assertion => ({ name, ok: expected === actual, expected, actual })
+const checkEqual = (name: string, expected: string, actual: string): VerificationCheck => ({
+  name,
+  ok: expected === actual,
+  expected,
+  actual,
+})

@@ -1,28 +1,28 @@
 import type { BigIntStats, Dirent } from 'node:fs'
 import { lstat, opendir, readlink } from 'node:fs/promises'
-import { createOmissions, excludedBy, type OmissionReason, type Omissions } from '../../core/omissions.ts'
+import { createOmissions, excludedBy, type OmissionReason, type OmissionCollector } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { noteProgress } from '../../process/watchdog.ts'
-import { type Entry, entryOfStat } from './entries.ts'
-import { below, type BytePath, join, pathBelow, shown } from './names.ts'
-import type { Selection } from './selection.ts'
-import type { MemberType } from './tar-header.ts'
+import { type TreeEntry, entryFromStat } from './entries.ts'
+import { toAbsoluteBytes, type BytePath, joinBytePath, toFsPath, formatPath } from './names.ts'
+import type { FileSelection } from './selection.ts'
+import type { TarMemberType } from './tar-header.ts'
 
-export interface Found {
+export interface WalkedPath {
   path: BytePath
-  type: MemberType
+  type: TarMemberType
 }
 
 /** The paths that a walk skipped, and the patterns that it used. */
-export interface Passed {
-  omissions: Omissions
+export interface WalkReport {
+  omissions: OmissionCollector
   /** The `include` patterns that matched at least one path. */
   matched: Set<string>
 }
 
-export const nothingPassed = (): Passed => ({ omissions: createOmissions(), matched: new Set() })
+export const createWalkReport = (): WalkReport => ({ omissions: createOmissions(), matched: new Set() })
 
-interface Frame {
+interface WalkFrame {
   path: BytePath
   names: string[]
   at: number
@@ -35,21 +35,25 @@ interface Frame {
  * Yields the selected paths in walk order: a directory before its contents, and siblings in byte order. Keeps only the listings of the
  * current directory and its ancestors in memory. A subdirectory that vanishes is treated as empty.
  */
-export async function* walk(root: string, selection: Selection, passed: Passed = nothingPassed()): AsyncGenerator<Found> {
+export async function* walkTree(
+  root: string,
+  selection: FileSelection,
+  report: WalkReport = createWalkReport(),
+): AsyncGenerator<WalkedPath> {
   const { include, age } = selection
   const all = include === undefined
   yield { path: '.', type: 'folder' }
-  const frames: Frame[] = [{ path: '.', names: await namesIn(root, '.'), at: 0, whole: all, yielded: true }]
+  const frames: WalkFrame[] = [{ path: '.', names: await readSortedNames(root, '.'), at: 0, whole: all, yielded: true }]
   for (let frame = frames.at(-1); frame; frame = frames.at(-1)) {
-    const word = frame.names[frame.at]
+    const item = frame.names[frame.at]
     frame.at += 1
-    if (word === undefined) {
+    if (item === undefined) {
       frames.pop()
       continue
     }
-    const type: MemberType | undefined = TYPES[word.at(-1) as keyof typeof TYPES]
-    const path = join(frame.path, word.slice(0, -2))
-    const omit = (reason: OmissionReason) => passed.omissions.add(reason, [`${shown(path)}${type === 'folder' ? '/' : ''}`])
+    const type: TarMemberType | undefined = TYPE_BY_LETTER[item.at(-1) as keyof typeof TYPE_BY_LETTER]
+    const path = joinBytePath(frame.path, item.slice(0, -2))
+    const omit = (reason: OmissionReason) => report.omissions.add(reason, [`${formatPath(path)}${type === 'folder' ? '/' : ''}`])
     const pattern = include?.match(path)
     const whole = frame.whole || pattern !== undefined
     if (!whole && !(type === 'folder' && include?.reaches(path))) {
@@ -61,29 +65,29 @@ export async function* walk(root: string, selection: Selection, passed: Passed =
     if (why === 'own') omit({ cause: 'unsupported', reason: 'files that an earlier restore left behind' })
     if (why === 'secret') omit(selection.secretName)
     if (why !== undefined) continue
-    if (pattern !== undefined) passed.matched.add(pattern)
+    if (pattern !== undefined) report.matched.add(pattern)
     if (type === 'folder') {
       const yielded = whole && age === undefined
-      if (yielded) yield* pending(frames)
+      if (yielded) yield* yieldPendingAncestors(frames)
       if (yielded) yield { path, type }
-      frames.push({ path, names: await namesIn(root, path), at: 0, whole, yielded })
+      frames.push({ path, names: await readSortedNames(root, path), at: 0, whole, yielded })
       continue
     }
     if (type === 'device' || type === undefined) {
       omit({ cause: 'unsupported', reason: 'sockets and devices hold no data' })
       continue
     }
-    if (age && !(await fits(root, path, age))) {
+    if (age && !(await isWithinAge(root, path, age))) {
       omit(excludedBy('minAge or maxAge'))
       continue
     }
-    yield* pending(frames)
+    yield* yieldPendingAncestors(frames)
     yield { path, type }
   }
 }
 
 /** Yields the ancestor directories that have not been yielded yet. */
-function* pending(frames: Frame[]): Generator<Found> {
+function* yieldPendingAncestors(frames: WalkFrame[]): Generator<WalkedPath> {
   for (const frame of frames) {
     if (frame.yielded) continue
     frame.yielded = true
@@ -91,11 +95,11 @@ function* pending(frames: Frame[]): Generator<Found> {
   }
 }
 
-const TYPES = { d: 'folder', f: 'file', l: 'link', p: 'fifo', v: 'device' } as const satisfies Record<string, MemberType>
+const TYPE_BY_LETTER = { d: 'folder', f: 'file', l: 'link', p: 'fifo', v: 'device' } as const satisfies Record<string, TarMemberType>
 
 const SOCKET = 's'
 
-function letterOf(entry: Dirent): keyof typeof TYPES | typeof SOCKET {
+function getTypeLetter(entry: Dirent): keyof typeof TYPE_BY_LETTER | typeof SOCKET {
   if (entry.isDirectory()) return 'd'
   if (entry.isFile()) return 'f'
   if (entry.isSymbolicLink()) return 'l'
@@ -107,28 +111,28 @@ function letterOf(entry: Dirent): keyof typeof TYPES | typeof SOCKET {
  * Returns the sorted names in a directory, each followed by NUL and a type letter. One string per entry keeps memory use low for large
  * directories.
  */
-async function namesIn(root: string, folder: BytePath): Promise<string[]> {
+async function readSortedNames(root: string, folder: BytePath): Promise<string[]> {
   const names: string[] = []
   try {
     // Latin-1 maps each byte of a name to one character. The `Dirent` type does not reflect the encoding.
-    const entries = await opendir(pathBelow(root, folder), { encoding: 'latin1', bufferSize: 1024 })
+    const entries = await opendir(toFsPath(root, folder), { encoding: 'latin1', bufferSize: 1024 })
     for await (const entry of entries) {
       noteProgress()
-      names.push(`${entry.name}\0${letterOf(entry)}`)
+      names.push(`${entry.name}\0${getTypeLetter(entry)}`)
     }
   } catch (error) {
-    if (isGone(error) && folder !== '.') return []
-    throw unreadable(root, folder, error)
+    if (isMissingPathError(error) && folder !== '.') return []
+    throw unreadableDirError(root, folder, error)
   }
   return names.sort()
 }
 
 /** True if the error means that the path is missing, or that an ancestor is no longer a directory. */
-export const isGone = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
+export const isMissingPathError = (error: unknown): boolean => ['ENOENT', 'ENOTDIR'].includes((error as NodeJS.ErrnoException).code ?? '')
 
-function unreadable(root: string, folder: BytePath, cause: unknown): HoldfastError {
-  const path = folder === '.' ? root : `${root}/${shown(folder)}`
-  if (isGone(cause))
+function unreadableDirError(root: string, folder: BytePath, cause: unknown): HoldfastError {
+  const path = folder === '.' ? root : `${root}/${formatPath(folder)}`
+  if (isMissingPathError(cause))
     return new HoldfastError('SOURCE_UNREACHABLE', `Cannot back up ${path}: there is no such folder`, {
       object: path,
       cause,
@@ -141,46 +145,46 @@ function unreadable(root: string, folder: BytePath, cause: unknown): HoldfastErr
   })
 }
 
-export async function fits(root: string, path: BytePath, { from, to }: NonNullable<Selection['age']>): Promise<boolean> {
-  const stat = await lookAt(root, path)
+export async function isWithinAge(root: string, path: BytePath, { from, to }: NonNullable<FileSelection['age']>): Promise<boolean> {
+  const stat = await statIfExists(root, path)
   return stat !== undefined && (from === undefined || stat.mtimeNs >= from) && (to === undefined || stat.mtimeNs <= to)
 }
 
 /** Returns the `lstat` result, or undefined if the path does not exist. */
-export async function lookAt(root: string, path: BytePath): Promise<BigIntStats | undefined> {
-  return lstat(below(root, path), { bigint: true }).catch((error: unknown) => {
-    if (isGone(error)) return undefined
+export async function statIfExists(root: string, path: BytePath): Promise<BigIntStats | undefined> {
+  return lstat(toAbsoluteBytes(root, path), { bigint: true }).catch((error: unknown) => {
+    if (isMissingPathError(error)) return undefined
     throw error
   })
 }
 
 /** Number of concurrent `lstat` calls. */
-const TOGETHER = 64
+const STAT_BATCH_SIZE = 64
 
 /** Yields index entries for the selected paths, without reading file contents. */
-export async function* statTree(root: string, selection: Selection, passed?: Passed): AsyncGenerator<Entry> {
-  let batch: Found[] = []
-  const look = async function* (): AsyncGenerator<Entry> {
-    const found = await Promise.all(batch.map((one) => entryAt(root, one.path)))
+export async function* statTree(root: string, selection: FileSelection, report?: WalkReport): AsyncGenerator<TreeEntry> {
+  let batch: WalkedPath[] = []
+  const statBatch = async function* (): AsyncGenerator<TreeEntry> {
+    const found = await Promise.all(batch.map((one) => statEntry(root, one.path)))
     batch = []
     noteProgress()
     yield* found.filter((entry) => entry !== undefined)
   }
-  for await (const one of walk(root, selection, passed)) {
+  for await (const one of walkTree(root, selection, report)) {
     batch.push(one)
-    if (batch.length === TOGETHER) yield* look()
+    if (batch.length === STAT_BATCH_SIZE) yield* statBatch()
   }
-  yield* look()
+  yield* statBatch()
 }
 
 /** Returns the current entry for a path, or undefined if the path is missing or is a socket. */
-export async function entryAt(root: string, path: BytePath): Promise<Entry | undefined> {
-  const stat = await lookAt(root, path)
+export async function statEntry(root: string, path: BytePath): Promise<TreeEntry | undefined> {
+  const stat = await statIfExists(root, path)
   if (!stat) return undefined
-  if (stat.isDirectory()) return entryOfStat(path, 'folder', stat)
-  if (stat.isFile()) return entryOfStat(path, 'file', stat)
-  if (stat.isFIFO()) return entryOfStat(path, 'fifo', stat)
-  if (!stat.isSymbolicLink()) return stat.isSocket() ? undefined : entryOfStat(path, 'device', stat)
-  const target = await readlink(below(root, path), { encoding: 'latin1' }).catch(() => undefined)
-  return target === undefined ? undefined : entryOfStat(path, 'link', stat, target)
+  if (stat.isDirectory()) return entryFromStat(path, 'folder', stat)
+  if (stat.isFile()) return entryFromStat(path, 'file', stat)
+  if (stat.isFIFO()) return entryFromStat(path, 'fifo', stat)
+  if (!stat.isSymbolicLink()) return stat.isSocket() ? undefined : entryFromStat(path, 'device', stat)
+  const target = await readlink(toAbsoluteBytes(root, path), { encoding: 'latin1' }).catch(() => undefined)
+  return target === undefined ? undefined : entryFromStat(path, 'link', stat, target)
 }

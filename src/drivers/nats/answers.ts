@@ -48,7 +48,7 @@ export interface StreamInfo {
   sources?: { name: string; seq?: number; filter_subject?: string; external?: unknown; subject_transforms?: unknown }[] | null
 }
 
-export interface Page {
+export interface JetStreamPage {
   total: number
   offset: number
   limit: number
@@ -79,11 +79,11 @@ export interface ConsumerInfo {
 }
 
 /** Returns the version of the server that hosts the stream. It is available only in the stream's metadata. */
-export const serverOf = ({ config }: StreamInfo): string | undefined => config.metadata?.['_nats.ver']
+export const getStreamServerVersion = ({ config }: StreamInfo): string | undefined => config.metadata?.['_nats.ver']
 
 /** Returns true if the consumer is durable and does not expire when it is inactive. */
-export const isLasting = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
+export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
 
 /** Returns a copy of `config` without the given fields. */
-export const without = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
+export const omitFields = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
   Object.fromEntries(Object.entries(config).filter(([field]) => !fields.includes(field))) as T

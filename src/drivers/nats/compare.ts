@@ -1,20 +1,20 @@
 /** What was captured against what came back: one assertion for each stream, each consumer, each content. */
-import type { Assertion, Inventory } from '../../core/records.ts'
+import type { VerificationCheck, Inventory } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import type { ConsumerInfo, StreamInfo, StreamState } from './answers.ts'
-import { averageOf, contentOf } from './content.ts'
-import { digestOf } from './digests.ts'
-import { configDigest, consumerDigest, type Facts, firstOf, subjectsOf } from './facts.ts'
+import { averageMessageBytes, digestStreamContent } from './content.ts'
+import { digestJson } from './digests.ts'
+import { configDigest, consumerDigest, type StreamFacts, getFirstSequence, digestSubjects } from './facts.ts'
 import { findStream, type JetStream, listConsumers, streamInfo } from './jetstream.ts'
-import { isIn, type Range } from './ranges.ts'
+import { isInRanges, type SequenceRange } from './ranges.ts'
 
-export interface Comparison {
+export interface StreamComparison {
   js: JetStream
   context: DriverContext
   inventory: Inventory
   name: string
-  compared?: Range[] | undefined
+  compared?: SequenceRange[] | undefined
   /** Consumers that were recreated from their records. They start at their ack floor. */
   added: readonly string[]
   /** Configuration fields that the restore changed on purpose. */
@@ -25,24 +25,34 @@ export interface Comparison {
   growing?: boolean
 }
 
-const same = (name: string, expected: string, actual: string): Assertion => ({ name, ok: expected === actual, expected, actual })
+const checkEqual = (name: string, expected: string, actual: string): VerificationCheck => ({
+  name,
+  ok: expected === actual,
+  expected,
+  actual,
+})
 
 /** Compares a restored stream with the inventory. Returns checks for its state, configuration, consumers and, at depth `full`, content. */
-export async function compareStream(comparison: Comparison): Promise<Assertion[]> {
+export async function compareStream(comparison: StreamComparison): Promise<VerificationCheck[]> {
   const { js, inventory, name, depth } = comparison
   const facts = inventory[`stream ${name}`] ?? {}
   const found = await findStream(js, name)
   if (!found) return [{ name: `stream ${name}`, ok: false, expected: `${facts['messages']} messages`, actual: 'missing' }]
   const info = await streamInfo(js, name, { deleted_details: facts['deletedDigest'] !== undefined })
   return [
-    await stateAssertion(comparison, facts, info),
-    same(`config ${name}`, `${facts['config']}${apart(comparison)}`, `${configDigest(info.config)}${apart(comparison)}`),
-    ...(await consumerAssertions(comparison)),
-    ...(depth === 'full' && facts['content'] !== undefined ? [await contentAssertion(comparison, facts, info.state)] : []),
+    await checkStreamState(comparison, facts, info),
+    checkEqual(
+      `config ${name}`,
+      `${facts['config']}${describeChangedFields(comparison)}`,
+      `${configDigest(info.config)}${describeChangedFields(comparison)}`,
+    ),
+    ...(await checkConsumers(comparison)),
+    ...(depth === 'full' && facts['content'] !== undefined ? [await checkContent(comparison, facts, info.state)] : []),
   ]
 }
 
-const apart = ({ changed = [] }: Comparison): string => (changed.length > 0 ? `, apart from ${changed.join(', ')}` : '')
+const describeChangedFields = ({ changed = [] }: StreamComparison): string =>
+  changed.length > 0 ? `, apart from ${changed.join(', ')}` : ''
 
 interface Bounds {
   what: string
@@ -51,7 +61,11 @@ interface Bounds {
   actual: number
 }
 
-async function stateAssertion({ js, name, growing }: Comparison, facts: Facts, { state }: StreamInfo): Promise<Assertion> {
+async function checkStreamState(
+  { js, name, growing }: StreamComparison,
+  facts: StreamFacts,
+  { state }: StreamInfo,
+): Promise<VerificationCheck> {
   const number = (fact: string, otherwise: string) => Number(facts[fact] ?? facts[otherwise])
   const most = (bound: number) => (growing ? Number.POSITIVE_INFINITY : bound)
   const bounds: Bounds[] = [
@@ -61,16 +75,16 @@ async function stateAssertion({ js, name, growing }: Comparison, facts: Facts, {
       most: most(number('messagesUpTo', 'messages')),
       actual: state.messages,
     },
-    { what: 'first', least: Number(facts['firstSeq']), most: number('firstSeqUpTo', 'firstSeq'), actual: firstOf(state) },
+    { what: 'first', least: Number(facts['firstSeq']), most: number('firstSeqUpTo', 'firstSeq'), actual: getFirstSequence(state) },
     { what: 'last', least: Number(facts['lastSeq']), most: most(number('lastSeqUpTo', 'lastSeq')), actual: state.last_seq },
   ]
   const exactly = (what: string, actual: string | number) =>
     facts[what] === undefined || growing ? [] : [{ what, expected: facts[what], actual }]
-  const subjects = facts['subjectsDigest'] === undefined ? undefined : await subjectsOf(js, name)
+  const subjects = facts['subjectsDigest'] === undefined ? undefined : await digestSubjects(js, name)
   const equal = [
     ...exactly('bytes', state.bytes),
     ...exactly('deleted', state.num_deleted ?? 0),
-    ...exactly('deletedDigest', digestOf(state.deleted ?? [])),
+    ...exactly('deletedDigest', digestJson(state.deleted ?? [])),
     ...exactly('subjects', subjects?.count ?? 0),
     ...exactly('subjectsDigest', subjects?.digest ?? ''),
   ]
@@ -78,27 +92,31 @@ async function stateAssertion({ js, name, growing }: Comparison, facts: Facts, {
     name: `stream ${name}`,
     ok: bounds.every((one) => one.actual >= one.least && one.actual <= one.most) && equal.every((one) => one.expected === one.actual),
     expected: [
-      ...bounds.map(({ what, least, most: upTo }) => `${what} ${words(least, upTo)}`),
+      ...bounds.map(({ what, least, most: upTo }) => `${what} ${formatRange(least, upTo)}`),
       ...equal.map((one) => `${one.what} ${one.expected}`),
     ].join(', '),
     actual: [...bounds, ...equal].map(({ what, actual }) => `${what} ${actual}`).join(', '),
   }
 }
 
-const words = (least: number, most: number): string =>
+const formatRange = (least: number, most: number): string =>
   least === most ? `${least}` : most === Number.POSITIVE_INFINITY ? `${least} or more` : `${least} to ${most}`
 
-async function contentAssertion({ js, context, name, compared }: Comparison, facts: Facts, state: StreamState): Promise<Assertion> {
-  const content = await contentOf(js, {
+async function checkContent(
+  { js, context, name, compared }: StreamComparison,
+  facts: StreamFacts,
+  state: StreamState,
+): Promise<VerificationCheck> {
+  const content = await digestStreamContent(js, {
     stream: name,
     first: Number(facts['firstSeq']),
     last: Number(facts['lastSeq']),
-    averageBytes: averageOf(state),
-    ...(compared && { only: (seq: number) => isIn(compared, seq) }),
+    averageBytes: averageMessageBytes(state),
+    ...(compared && { only: (seq: number) => isInRanges(compared, seq) }),
     signal: context.signal,
     onMessages: (parts) => context.onProgress({ phase: `content of ${name}`, parts }),
   })
-  return same(
+  return checkEqual(
     `content ${name}`,
     `${facts['contentMessages']} messages, digest ${facts['content']}`,
     `${content.messages} messages, digest ${content.digest}`,
@@ -108,19 +126,19 @@ async function contentAssertion({ js, context, name, compared }: Comparison, fac
 /** How long to wait for consumer states to match. In a cluster, consumers report no state for a moment after a restore. */
 const SETTLED_MS = { scratch: 1_000, live: 10_000 }
 
-async function consumerAssertions({ js, context, inventory, name, added, where }: Comparison): Promise<Assertion[]> {
+async function checkConsumers({ js, context, inventory, name, added, where }: StreamComparison): Promise<VerificationCheck[]> {
   const prefix = `consumer ${name}/`
   const expected = Object.entries(inventory).filter(([key]) => key.startsWith(prefix))
-  const look = async () => {
+  const runChecks = async () => {
     const found = new Map((await listConsumers(js, name)).map((consumer) => [consumer.name, consumer]))
     return expected.map(([key, facts]) => {
       const consumer = key.slice(prefix.length)
-      return consumerAssertion(key, facts, found.get(consumer), added.includes(consumer))
+      return checkConsumer(key, facts, found.get(consumer), added.includes(consumer))
     })
   }
-  let latest: Assertion[] = []
+  let latest: VerificationCheck[] = []
   const settled = async () => {
-    latest = await look()
+    latest = await runChecks()
     return latest.every(({ ok }) => ok)
   }
   await until(settled, { timeoutMs: SETTLED_MS[where], everyMs: 200, what: `the consumers of ${name}`, signal: context.signal }).catch(
@@ -131,13 +149,13 @@ async function consumerAssertions({ js, context, inventory, name, added, where }
   return latest
 }
 
-function consumerAssertion(name: string, facts: Facts, found: ConsumerInfo | undefined, added: boolean): Assertion {
+function checkConsumer(name: string, facts: StreamFacts, found: ConsumerInfo | undefined, added: boolean): VerificationCheck {
   const recorded = Number(facts['ackFloor'])
   const floorUpTo = Number(facts['ackFloorUpTo'] ?? recorded)
   // A recreated consumer is at its start position. A cluster reports no ack floor for it until the first acknowledgement.
   const [floor, delivered] = added ? [0, recorded] : [recorded, Number(facts['delivered'])]
   const deliveredUpTo = Number(facts['deliveredUpTo'] ?? facts['delivered'])
-  const expected = `acknowledged to ${words(floor, floorUpTo)}, delivered to ${words(delivered, deliveredUpTo)}, config ${facts['config']}`
+  const expected = `acknowledged to ${formatRange(floor, floorUpTo)}, delivered to ${formatRange(delivered, deliveredUpTo)}, config ${facts['config']}`
   if (!found) return { name, ok: false, expected, actual: 'missing' }
   const at = { floor: found.ack_floor.stream_seq, delivered: found.delivered.stream_seq, config: consumerDigest(found.config) }
   const ok =

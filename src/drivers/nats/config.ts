@@ -1,10 +1,10 @@
 /** Configuration schema for NATS JetStream sources. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { secret, size } from '../../config/schema/values.ts'
 
-const assertion = z.strictObject({
-  name: assertionName,
+const userCheckSchema = z.strictObject({
+  name: checkNameSchema,
   stream: z.string().describe('name of a stream; key-value buckets are KV_<name>, object buckets OBJ_<name>'),
   subject: z.string().default('>').describe('count only messages with this subject; * and > as in a subscription'),
   atLeast: z.number().int().min(0).default(1).describe('how many messages must exist'),
@@ -14,7 +14,7 @@ const assertion = z.strictObject({
 /** Schema of a source with `driver: nats`. */
 export const natsSource = z.strictObject({
   driver: z.literal('nats'),
-  ...everySource,
+  ...commonSourceFields,
   servers: z
     .array(z.string().regex(/^(nats|tls):\/\/[^@/]+$/, 'write a server as nats://host:port, without a password'))
     .min(1)
@@ -44,7 +44,7 @@ export const natsSource = z.strictObject({
     .default('continue')
     .describe('streams that copy from a replaced stream: continue at the right place, or refuse the restore in place'),
   programs: z.strictObject({ server: z.string().default('nats-server').describe('program for temporary servers') }).prefault({}),
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(assertion),
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(userCheckSchema),
 })
 export type NatsSourceConfig = z.infer<typeof natsSource>

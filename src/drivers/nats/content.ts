@@ -5,17 +5,17 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import type { StreamState } from './answers.ts'
 import { createUnorderedDigest } from '../common/unordered-digest.ts'
-import { API, isApiError, type JetStream } from './jetstream.ts'
-import { createRanges, type Range } from './ranges.ts'
+import { API_ERRORS, isApiError, type JetStream } from './jetstream.ts'
+import { createRanges, type SequenceRange } from './ranges.ts'
 
-export interface Content {
+export interface StreamContent {
   messages: number
   digest: string
   /** The sequences that the digest covers. */
-  ranges: Range[]
+  ranges: SequenceRange[]
 }
 
-export interface ContentOptions {
+export interface StreamContentOptions {
   stream: string
   first: number
   last: number
@@ -27,7 +27,7 @@ export interface ContentOptions {
   onMessages(count: number): void
 }
 
-interface Stored {
+interface StoredMessage {
   subject: string
   seq: number
   time: string
@@ -39,24 +39,24 @@ const READERS = 16
 const IN_FLIGHT_BYTES = 4 * 1024 * 1024
 const SLICES = 256
 
-export const averageOf = ({ bytes, messages }: Pick<StreamState, 'bytes' | 'messages'>): number =>
+export const averageMessageBytes = ({ bytes, messages }: Pick<StreamState, 'bytes' | 'messages'>): number =>
   Math.ceil(bytes / Math.max(1, messages)) || 1
 
 /**
  * Computes an order-independent digest of a stream's messages: the sum of their BLAKE3 hashes. Uses the message API, which needs no
  * consumer and therefore does not modify the stream.
  */
-export async function contentOf(js: JetStream, options: ContentOptions): Promise<Content> {
+export async function digestStreamContent(js: JetStream, options: StreamContentOptions): Promise<StreamContent> {
   const { first, last } = options
   const ranges = createRanges()
   const sum = createUnorderedDigest()
   let messages = 0
-  const take = (message: Stored) => {
+  const take = (message: StoredMessage) => {
     if (options.only?.(message.seq) === false) return
     const headers = Buffer.from(message.hdrs ?? '', 'base64')
     // Skip messages with their own TTL, because they may expire before the comparison.
     if (/^nats-ttl:/im.test(headers.toString('latin1'))) return
-    sum.addDigest(digestOfMessage(message, headers))
+    sum.addDigest(digestMessage(message, headers))
     messages += 1
     ranges.add(message.seq)
     if (messages % 1000 === 0) options.onMessages(messages)
@@ -78,9 +78,9 @@ export async function contentOf(js: JetStream, options: ContentOptions): Promise
 /** Reads the messages in a sequence range. Each request asks for the next existing message, so gaps need no extra requests. */
 async function readSlice(
   js: JetStream,
-  { stream, signal }: ContentOptions,
+  { stream, signal }: StreamContentOptions,
   slice: { from: number; to: number },
-  take: (message: Stored) => void,
+  take: (message: StoredMessage) => void,
 ) {
   for (let seq = slice.from; seq <= slice.to; ) {
     signal.throwIfAborted()
@@ -91,18 +91,18 @@ async function readSlice(
   }
 }
 
-async function nextMessage(js: JetStream, stream: string, seq: number): Promise<Stored | undefined> {
-  const asked = js.ask<{ message: Stored }>(`STREAM.MSG.GET.${stream}`, { seq, next_by_subj: '>' })
-  return asked.then(
+async function nextMessage(js: JetStream, stream: string, seq: number): Promise<StoredMessage | undefined> {
+  const request = js.ask<{ message: StoredMessage }>(`STREAM.MSG.GET.${stream}`, { seq, next_by_subj: '>' })
+  return request.then(
     ({ message }) => message,
     (error: unknown) => {
-      if (isApiError(error, API.noMessage)) return undefined
+      if (isApiError(error, API_ERRORS.noMessage)) return undefined
       throw error
     },
   )
 }
 
-function digestOfMessage({ seq, time, subject, data }: Stored, headers: Buffer): string {
+function digestMessage({ seq, time, subject, data }: StoredMessage, headers: Buffer): string {
   const head = Buffer.from(`${seq} ${time} ${subject} ${headers.length}\n`)
   return blake3(Buffer.concat([head, headers, Buffer.from(data ?? '', 'base64')])).toString('hex')
 }

@@ -6,7 +6,7 @@
 import { connect, type ConnectionOptions, ErrorCode, type NatsConnection, NatsError } from 'nats'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { ConsumerInfo, Page, StreamInfo } from './answers.ts'
+import type { ConsumerInfo, JetStreamPage, StreamInfo } from './answers.ts'
 
 export interface JetStream {
   nc: NatsConnection
@@ -17,75 +17,79 @@ export interface JetStream {
 }
 
 /** A server or cluster to connect to. Secrets are resolved only when `options` is called. */
-export interface Place {
+export interface NatsEndpoint {
   /** Display name for messages. */
   servers: string
   domain?: string | undefined
   options(): Promise<ConnectionOptions>
 }
 
-const ANSWER_MS = 30_000
+const REQUEST_TIMEOUT_MS = 30_000
 
 /** Runs `work` on a dedicated connection, which is closed afterwards or as soon as `signal` aborts. */
-export async function withJetStream<T>(place: Place, signal: AbortSignal | undefined, work: (js: JetStream) => Promise<T>): Promise<T> {
-  const options = await place.options()
+export async function withJetStream<T>(
+  endpoint: NatsEndpoint,
+  signal: AbortSignal | undefined,
+  work: (js: JetStream) => Promise<T>,
+): Promise<T> {
+  const options = await endpoint.options()
   const nc = await connect({ name: 'holdfast', timeout: 10_000, reconnect: false, ...options }).catch((error: unknown) => {
-    throw connectionError(error, place)
+    throw connectionError(error, endpoint)
   })
   const close = () => void nc.close()
   signal?.addEventListener('abort', close, { once: true })
   try {
     if (signal?.aborted) throw new Error('aborted')
-    return await work(jetStreamOn(nc, place))
+    return await work(createJetStream(nc, endpoint))
   } catch (error) {
     if (signal?.aborted)
-      throw new HoldfastError('CANCELLED', `the work on ${place.servers} was cancelled`, { object: place.servers, cause: error })
-    throw error instanceof NatsError ? connectionError(error, place) : error
+      throw new HoldfastError('CANCELLED', `the work on ${endpoint.servers} was cancelled`, { object: endpoint.servers, cause: error })
+    throw error instanceof NatsError ? connectionError(error, endpoint) : error
   } finally {
     signal?.removeEventListener('abort', close)
     await nc.close()
   }
 }
 
-function jetStreamOn(nc: NatsConnection, place: Place): JetStream {
-  const prefix = place.domain ? `$JS.${place.domain}.API` : '$JS.API'
-  const text = async (question: string, body?: object): Promise<string> => {
-    const asked = nc.request(`${prefix}.${question}`, body && JSON.stringify(body), { timeout: ANSWER_MS })
-    const reply = await asked.catch((error: unknown) => {
-      throw connectionError(error, place, question)
+function createJetStream(nc: NatsConnection, endpoint: NatsEndpoint): JetStream {
+  const prefix = endpoint.domain ? `$JS.${endpoint.domain}.API` : '$JS.API'
+  const text = async (apiSubject: string, body?: object): Promise<string> => {
+    const request = nc.request(`${prefix}.${apiSubject}`, body && JSON.stringify(body), { timeout: REQUEST_TIMEOUT_MS })
+    const reply = await request.catch((error: unknown) => {
+      throw connectionError(error, endpoint, apiSubject)
     })
     return reply.string()
   }
-  return { nc, text, ask: async <T>(question: string, body?: object) => answerOf<T>(await text(question, body), question) }
+  return { nc, text, ask: async <T>(question: string, body?: object) => parseApiResponse<T>(await text(question, body), question) }
 }
 
 /**
  * Parses an API response.
  * @throws NOT_FOUND if the stream is missing, SOURCE_UNREACHABLE for status 503, and SOURCE_UNFIT for other API errors.
  */
-export function answerOf<T>(text: string, question: string): T {
+export function parseApiResponse<T>(text: string, apiSubject: string): T {
   const answer = JSON.parse(text) as T & { error?: { code: number; err_code: number; description: string } }
   if (!answer.error) return answer
   const { code, err_code: errCode, description } = answer.error
-  const object = question.split('.').at(-1) ?? question
+  const object = apiSubject.split('.').at(-1) ?? apiSubject
   throw new HoldfastError(
-    errCode === API.streamNotFound ? 'NOT_FOUND' : code === 503 ? 'SOURCE_UNREACHABLE' : 'SOURCE_UNFIT',
-    `${question}: ${description} (${errCode})`,
+    errCode === API_ERRORS.streamNotFound ? 'NOT_FOUND' : code === 503 ? 'SOURCE_UNREACHABLE' : 'SOURCE_UNFIT',
+    `${apiSubject}: ${description} (${errCode})`,
     { object, details: { errCode }, next: `look at the server's log for ${object}`, retryable: code === 503 },
   )
 }
 
 /** Returns the name of the server's cluster, or undefined for a standalone server. */
-export const clusterOf = ({ nc }: JetStream): string | undefined => (nc.info as { cluster?: string } | undefined)?.cluster
-export const isClustered = (js: JetStream): boolean => clusterOf(js) !== undefined
+export const getClusterName = ({ nc }: JetStream): string | undefined => (nc.info as { cluster?: string } | undefined)?.cluster
+export const isClustered = (js: JetStream): boolean => getClusterName(js) !== undefined
 
 /** JetStream `err_code` values that the driver handles. */
-export const API = { noMessage: 10037, streamNotFound: 10059, exists: 10130 } as const
+export const API_ERRORS = { noMessage: 10037, streamNotFound: 10059, exists: 10130 } as const
 
 export const isApiError = (error: unknown, errCode: number): boolean =>
   error instanceof HoldfastError && error.details['errCode'] === errCode
 
-function connectionError(error: unknown, { servers }: Place, question?: string): HoldfastError {
+function connectionError(error: unknown, { servers }: NatsEndpoint, question?: string): HoldfastError {
   const code = error instanceof NatsError ? error.code : ''
   const about = { object: servers, cause: error }
   if (
@@ -115,25 +119,29 @@ export const streamInfo = (js: JetStream, stream: string, body?: object): Promis
 /** Returns the stream's info, or undefined if the stream does not exist. */
 export async function findStream(js: JetStream, stream: string): Promise<StreamInfo | undefined> {
   return streamInfo(js, stream).catch((error: unknown) => {
-    if (isApiError(error, API.streamNotFound)) return undefined
+    if (isApiError(error, API_ERRORS.streamNotFound)) return undefined
     throw error
   })
 }
 
 /** Lists all streams of the account. */
 export const listStreams = (js: JetStream): Promise<StreamInfo[]> =>
-  listed(js, 'STREAM.LIST', (page: Page & { streams?: StreamInfo[] | null }) => page.streams)
+  listAllPages(js, 'STREAM.LIST', (page: JetStreamPage & { streams?: StreamInfo[] | null }) => page.streams)
 
 export const listConsumers = (js: JetStream, stream: string): Promise<ConsumerInfo[]> =>
-  listed(js, `CONSUMER.LIST.${stream}`, (page: Page & { consumers?: ConsumerInfo[] | null }) => page.consumers)
+  listAllPages(js, `CONSUMER.LIST.${stream}`, (page: JetStreamPage & { consumers?: ConsumerInfo[] | null }) => page.consumers)
 
 /** How long to wait for a cluster to elect leaders, for example immediately after a restore. */
 const LEADERLESS_MS = 15_000
 
 /** Reads all pages of a list. Retries while the cluster reports unresponsive entries, which would otherwise appear to be deleted. */
-async function listed<T, P extends Page>(js: JetStream, question: string, itemsOf: (page: P) => T[] | null | undefined): Promise<T[]> {
+async function listAllPages<T, P extends JetStreamPage>(
+  js: JetStream,
+  question: string,
+  itemsOf: (page: P) => T[] | null | undefined,
+): Promise<T[]> {
   let missing: string[] = []
-  const whole = async (): Promise<T[] | undefined> => {
+  const readAllPages = async (): Promise<T[] | undefined> => {
     const all: T[] = []
     for (;;) {
       const page = await js.ask<P>(question, { offset: all.length })
@@ -144,7 +152,7 @@ async function listed<T, P extends Page>(js: JetStream, question: string, itemsO
       if (items.length === 0 || all.length >= page.total) return all
     }
   }
-  return until(whole, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: question }).catch((error: unknown) => {
+  return until(readAllPages, { timeoutMs: LEADERLESS_MS, everyMs: 200, what: question }).catch((error: unknown) => {
     if (missing.length === 0) throw error
     throw new HoldfastError('SOURCE_UNREACHABLE', `${question}: no answer for ${missing.join(', ')}`, {
       object: missing[0] ?? question,

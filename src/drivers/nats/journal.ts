@@ -6,22 +6,22 @@
 import { randomBytes } from 'node:crypto'
 import type { Manifest } from '../../core/records.ts'
 import type { StreamInfo } from './answers.ts'
-import { digestOf } from './digests.ts'
-import { API, findStream, isApiError, isClustered, type JetStream } from './jetstream.ts'
-import { MARK } from './quiet.ts'
-import { JOURNAL } from './select.ts'
+import { digestJson } from './digests.ts'
+import { API_ERRORS, findStream, isApiError, isClustered, type JetStream } from './jetstream.ts'
+import { RESTORE_MARKER_KEY } from './quiet.ts'
+import { JOURNAL_STREAM_PREFIX } from './select.ts'
 
 /**
  * State of a restore in place, stored in a small stream on the server so that any worker can resume. It is written before the first stream
  * is deleted.
  */
-export interface Journal {
+export interface NatsRestoreJournal {
   confirm: string
   /** Streams that may be deleted, mapped to their creation times. A stream recreated since then does not match and is kept. */
   replaced: Record<string, string>
 }
 
-export interface Marks {
+export interface RestoreMarkers {
   /** Metadata value while the stream is being restored. It is unique to this attempt. */
   begun: string
   done: string
@@ -30,10 +30,10 @@ export interface Marks {
 }
 
 /** Creates the markers for stream metadata. They include the recovery point and the confirmation, so other restores do not match. */
-export function marksOf(manifest: Manifest, confirm: string): Marks {
-  const restore = `${manifest.source}/${manifest.id} ${digestOf(confirm).slice(0, 16)}`
+export function createMarkers(manifest: Manifest, confirm: string): RestoreMarkers {
+  const restore = `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)}`
   const done = `${restore} done`
-  const markOf = ({ config }: StreamInfo) => config.metadata?.[MARK]
+  const markOf = ({ config }: StreamInfo) => config.metadata?.[RESTORE_MARKER_KEY]
   return {
     begun: `${restore} begun ${randomBytes(6).toString('hex')}`,
     done,
@@ -42,25 +42,25 @@ export function marksOf(manifest: Manifest, confirm: string): Marks {
   }
 }
 
-const nameOf = ({ id }: Manifest): string => `${JOURNAL}${id}`
+const journalStreamName = ({ id }: Manifest): string => `${JOURNAL_STREAM_PREFIX}${id}`
 
 /** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
-export async function readJournal(js: JetStream, manifest: Manifest): Promise<Journal | undefined> {
-  const name = nameOf(manifest)
+export async function readJournal(js: JetStream, manifest: Manifest): Promise<NatsRestoreJournal | undefined> {
+  const name = journalStreamName(manifest)
   const found = await findStream(js, name)
   if (!found || found.state.messages === 0) return undefined
   return js.ask<{ message: { data: string } }>(`STREAM.MSG.GET.${name}`, { seq: found.state.last_seq }).then(
-    ({ message }) => JSON.parse(Buffer.from(message.data, 'base64').toString('utf8')) as Journal,
+    ({ message }) => JSON.parse(Buffer.from(message.data, 'base64').toString('utf8')) as NatsRestoreJournal,
     (error: unknown) => {
-      if (isApiError(error, API.noMessage)) return undefined
+      if (isApiError(error, API_ERRORS.noMessage)) return undefined
       throw error
     },
   )
 }
 
 /** Writes the journal, replacing any journal left by an abandoned restore. */
-export async function writeJournal(js: JetStream, manifest: Manifest, journal: Journal): Promise<void> {
-  const name = nameOf(manifest)
+export async function writeJournal(js: JetStream, manifest: Manifest, journal: NatsRestoreJournal): Promise<void> {
+  const name = journalStreamName(manifest)
   const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`
   await removeJournal(js, manifest)
   const replicas = isClustered(js) ? 3 : 1
@@ -73,7 +73,7 @@ export async function writeJournal(js: JetStream, manifest: Manifest, journal: J
 }
 
 export async function removeJournal(js: JetStream, manifest: Manifest): Promise<void> {
-  await js.ask(`STREAM.DELETE.${nameOf(manifest)}`).catch((error: unknown) => {
-    if (!isApiError(error, API.streamNotFound)) throw error
+  await js.ask(`STREAM.DELETE.${journalStreamName(manifest)}`).catch((error: unknown) => {
+    if (!isApiError(error, API_ERRORS.streamNotFound)) throw error
   })
 }

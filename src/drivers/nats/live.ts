@@ -5,32 +5,34 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../common/confirm.ts'
-import type { LiveRestore, RestoreChoice } from '../driver.ts'
+import type { InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
 import type { StreamInfo } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { digestOf } from './digests.ts'
-import { clusterOf, type JetStream, listStreams, type Place, withJetStream } from './jetstream.ts'
+import { digestJson } from './digests.ts'
+import { getClusterName, type JetStream, listStreams, type NatsEndpoint, withJetStream } from './jetstream.ts'
 import { readJournal } from './journal.ts'
-import { lastSeqIn, requireFollowersFit } from './origins.ts'
-import { overlap } from './overlap.ts'
-import { streamsIn, wantedOf } from './records.ts'
-import { newerThan, requireSpace, restoreScratch } from './restore.ts'
-import { selected } from './select.ts'
+import { createLastSequenceLookup, requireSafeFollowers } from './origins.ts'
+import { doSubjectsOverlap } from './overlap.ts'
+import { getStreamRecords, selectStreamsToRestore } from './records.ts'
+import { findNewerSnapshot, requireSpace, restoreScratch } from './restore.ts'
+import { selectStreams } from './select.ts'
 import { destroyScratch } from './server.ts'
-import { swap } from './swap.ts'
+import { replaceStreams } from './swap.ts'
 import { verify } from './verify.ts'
 
-export function createLive(config: NatsSourceConfig, place: Place): LiveRestore {
-  const folderOf = (manifest: Manifest) => join(config.scratchDir ?? tmpdir(), `holdfast-restore-${manifest.source}-${manifest.id}`)
+export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEndpoint): InPlaceRestore {
+  const defaultScratchDir = (manifest: Manifest) =>
+    join(config.scratchDir ?? tmpdir(), `holdfast-restore-${manifest.source}-${manifest.id}`)
   return {
-    fingerprint: () => withJetStream(place, undefined, (js) => fingerprintOf(config, js)),
-    check: (manifest, confirm, choice = {}) => withJetStream(place, undefined, (js) => check({ config, js, manifest, confirm, choice })),
-    async restoreAside(context, manifest, source, { dir, choice } = { dir: folderOf(manifest), choice: {} }) {
+    fingerprint: () => withJetStream(endpoint, undefined, (js) => computeFingerprint(config, js)),
+    check: (manifest, confirm, choice = {}) =>
+      withJetStream(endpoint, undefined, (js) => checkPreconditions({ config, js, manifest, confirm, choice })),
+    async restoreAside(context, manifest, source, { dir, choice } = { dir: defaultScratchDir(manifest), choice: {} }) {
       try {
         const { target, bytes } = await restoreScratch(config, context, manifest, source, { dir, choice })
-        const red = (await verify(config, context, manifest, target, { depth: 'full', assertions: [] })).filter(({ ok }) => !ok)
-        if (red.length === 0) return { database: target.database, bytes }
-        const found = red.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+        const failed = (await verify(config, context, manifest, target, { depth: 'full', assertions: [] })).filter(({ ok }) => !ok)
+        if (failed.length === 0) return { database: target.database, bytes }
+        const found = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
         throw new HoldfastError('VERIFY_FAILED', `the restored streams differ from the manifest: ${found.join('; ')}`, {
           object: `${manifest.source}/${manifest.id}`,
         })
@@ -41,10 +43,10 @@ export function createLive(config: NatsSourceConfig, place: Place): LiveRestore 
     },
     async swap(manifest, confirm, _oid, filling) {
       if (!filling) throw new HoldfastError('UNEXPECTED', 'a restore of streams needs the repository', { object: manifest.id })
-      const fresh = (js: JetStream) => check({ config, js, manifest, confirm, choice: filling.choice })
-      return withJetStream(place, filling.context.signal, (js) => swap({ js, manifest, confirm, filling, fresh }))
+      const fresh = (js: JetStream) => checkPreconditions({ config, js, manifest, confirm, choice: filling.choice })
+      return withJetStream(endpoint, filling.context.signal, (js) => replaceStreams({ js, manifest, confirm, filling, fresh }))
     },
-    removeAside: (manifest, { dir } = { dir: folderOf(manifest), choice: {} }) => destroyScratch(dir),
+    removeAside: (manifest, { dir } = { dir: defaultScratchDir(manifest), choice: {} }) => destroyScratch(dir),
   }
 }
 
@@ -52,32 +54,32 @@ export function createLive(config: NatsSourceConfig, place: Place): LiveRestore 
  * Returns `<cluster or server>/<domain>/<account>/<digest of stream names and creation times>`. Creation times are included because stream
  * names are the same in every environment and after a stream is recreated.
  */
-export async function fingerprintOf(config: NatsSourceConfig, js: JetStream): Promise<string> {
+export async function computeFingerprint(config: NatsSourceConfig, js: JetStream): Promise<string> {
   const { server_name: name, server_id: id } = js.nc.info as unknown as Record<string, string | undefined>
   // A server without a configured name uses its ID, which changes at every start.
-  const where = clusterOf(js) ?? (name === id ? 'unnamed' : name)
-  const made = selected(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
-  return [where, config.jsDomain ?? '-', await accountOf(js), digestOf(made.sort()).slice(0, 16)].join('/')
+  const where = getClusterName(js) ?? (name === id ? 'unnamed' : name)
+  const made = selectStreams(config, await listStreams(js)).map((info) => `${info.config.name} ${info.created}`)
+  return [where, config.jsDomain ?? '-', await getAccountName(js), digestJson(made.sort()).slice(0, 16)].join('/')
 }
 
-async function accountOf({ nc }: JetStream): Promise<string> {
+async function getAccountName({ nc }: JetStream): Promise<string> {
   const answer = await nc.request('$SYS.REQ.USER.INFO', '', { timeout: 5_000 }).catch(() => undefined)
   return answer?.json<{ data?: { account?: string } }>().data?.account ?? '-'
 }
 
-interface Check {
+interface PreconditionInput {
   config: NatsSourceConfig
   js: JetStream
   manifest: Manifest
   confirm: string
-  choice: RestoreChoice
+  choice: DriverRestoreOptions
 }
 
-async function check({ config, js, manifest, confirm, choice }: Check): Promise<void> {
-  const names = wantedOf(manifest, choice.parts)
-  await requireStreams({ config, js, manifest, confirm })
+async function checkPreconditions({ config, js, manifest, confirm, choice }: PreconditionInput): Promise<void> {
+  const names = selectStreamsToRestore(manifest, choice.parts)
+  await requireConfirmedStreams({ config, js, manifest, confirm })
   const version = js.nc.info?.version ?? ''
-  const newer = newerThan(version, manifest, names)
+  const newer = findNewerSnapshot(version, manifest, names)
   if (newer)
     throw new HoldfastError(
       'VERSION_UNFIT',
@@ -90,29 +92,29 @@ async function check({ config, js, manifest, confirm, choice }: Check): Promise<
   const live = await listStreams(js)
   requireMode(choice, names, live)
   requireNoOverlap(manifest, names, live)
-  await requireFollowersFit(js, config, lastSeqIn(manifest, names))
-  await requireRoom(js, manifest, names, live)
-  await requireSpace(await nearest(config), manifest, names)
+  await requireSafeFollowers(js, config, createLastSequenceLookup(manifest, names))
+  await requireAccountQuota(js, manifest, names, live)
+  await requireSpace(await findExistingScratchDir(config), manifest, names)
 }
 
-async function requireStreams({ config, js, manifest, confirm }: Omit<Check, 'choice'>): Promise<void> {
-  const fingerprint = await fingerprintOf(config, js)
+async function requireConfirmedStreams({ config, js, manifest, confirm }: Omit<PreconditionInput, 'choice'>): Promise<void> {
+  const fingerprint = await computeFingerprint(config, js)
   // A partial restore changes the fingerprint. In that case, accept the confirmation stored in the journal.
   if (confirm !== '' && (await readJournal(js, manifest))?.confirm === confirm) return
   const target = 'the live streams have'
   requireConfirmed(manifest, confirm, { fingerprint, target, meaning: 'these are the streams to replace' })
 }
 
-function requireMode({ mode }: RestoreChoice, names: readonly string[], live: readonly StreamInfo[]): void {
+function requireMode({ mode }: DriverRestoreOptions, names: readonly string[], live: readonly StreamInfo[]): void {
   if (mode === 'upsert')
     throw new HoldfastError('INPUT_INVALID', 'Cannot use --mode upsert: a stream is always replaced as a whole', {
       object: 'mode',
       next: 'use --mode empty or --mode replace',
     })
-  const there = live.map((info) => info.config.name).filter((name) => names.includes(name))
-  if (mode !== 'empty' || there.length === 0) return
-  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore with --mode empty: the server already has ${there.join(', ')}`, {
-    object: there[0] ?? '',
+  const existing = live.map((info) => info.config.name).filter((name) => names.includes(name))
+  if (mode !== 'empty' || existing.length === 0) return
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore with --mode empty: the server already has ${existing.join(', ')}`, {
+    object: existing[0] ?? '',
     next: 'choose only missing streams with --part, or use --mode replace, which deletes the existing ones',
   })
 }
@@ -120,11 +122,13 @@ function requireMode({ mode }: RestoreChoice, names: readonly string[], live: re
 /** Rejects overlapping subjects early. The server would reject them only after the live stream is deleted. */
 function requireNoOverlap(manifest: Manifest, names: readonly string[], live: readonly StreamInfo[]): void {
   for (const name of names) {
-    const { subjects } = streamsIn(manifest)[name] ?? { subjects: [] }
+    const { subjects } = getStreamRecords(manifest)[name] ?? { subjects: [] }
     for (const { config } of live) {
       if (names.includes(config.name)) continue
       const [mine, theirs] =
-        subjects.flatMap((one) => (config.subjects ?? []).filter((other) => overlap(one, other)).map((other) => [one, other]))[0] ?? []
+        subjects.flatMap((one) =>
+          (config.subjects ?? []).filter((other) => doSubjectsOverlap(one, other)).map((other) => [one, other]),
+        )[0] ?? []
       if (mine === undefined) continue
       throw new HoldfastError(
         'SOURCE_UNFIT',
@@ -146,14 +150,19 @@ interface Account {
 }
 
 /** Checks the account's storage limits. Accounts with tiers are left to the server, which gets the restore request before any deletion. */
-async function requireRoom(js: JetStream, manifest: Manifest, names: readonly string[], live: readonly StreamInfo[]): Promise<void> {
+async function requireAccountQuota(
+  js: JetStream,
+  manifest: Manifest,
+  names: readonly string[],
+  live: readonly StreamInfo[],
+): Promise<void> {
   const { storage, memory, limits, tiers } = await js.ask<Account>('INFO')
   if (tiers) return
   for (const kind of ['file', 'memory'] as const) {
     const [used, limit] = kind === 'file' ? [storage, limits.max_storage] : [memory, limits.max_memory]
     const sum = (bytes: number[]) => bytes.reduce((all, one) => all + one, 0)
     const freed = sum(live.filter(({ config }) => names.includes(config.name) && config.storage === kind).map(({ state }) => state.bytes))
-    const need = sum(names.map((name) => streamsIn(manifest)[name]).map((one) => (one?.storage === kind ? one.bytes : 0)))
+    const need = sum(names.map((name) => getStreamRecords(manifest)[name]).map((one) => (one?.storage === kind ? one.bytes : 0)))
     if (limit < 0 || used - freed + need <= limit) continue
     throw new HoldfastError(
       'SPACE_SHORT',
@@ -167,7 +176,7 @@ async function requireRoom(js: JetStream, manifest: Manifest, names: readonly st
 }
 
 /** Returns `scratchDir` if it exists, otherwise the system's temporary directory. */
-async function nearest({ scratchDir = tmpdir() }: NatsSourceConfig): Promise<string> {
+async function findExistingScratchDir({ scratchDir = tmpdir() }: NatsSourceConfig): Promise<string> {
   return statfs(scratchDir).then(
     () => scratchDir,
     () => tmpdir(),

@@ -2,10 +2,10 @@
 import { createReadStream } from 'node:fs'
 import { HoldfastError } from '../../core/errors.ts'
 import type { StreamConfig, StreamInfo, StreamState } from './answers.ts'
-import { API, answerOf, findStream, isApiError, type JetStream } from './jetstream.ts'
-import { MARK } from './quiet.ts'
+import { API_ERRORS, parseApiResponse, findStream, isApiError, type JetStream } from './jetstream.ts'
+import { RESTORE_MARKER_KEY } from './quiet.ts'
 
-export interface Load {
+export interface LoadStreamOptions {
   /** Its metadata must carry this attempt's marker, which identifies a partial stream as safe to delete. */
   config: StreamConfig
   state: StreamState
@@ -18,35 +18,35 @@ export interface Load {
 
 const CHUNK = 512 * 1024
 const IN_FLIGHT = 8
-const ANSWER_MS = 60_000
+const CHUNK_TIMEOUT_MS = 60_000
 
 /**
  * Restores a stream from a snapshot file. A failed restore leaves a partial stream that accepts messages, so that stream is deleted if it
  * carries this attempt's marker.
  * @throws INTEGRITY if the server reports the snapshot as damaged.
  */
-export async function loadStream(js: JetStream, load: Load): Promise<StreamInfo> {
+export async function loadStream(js: JetStream, load: LoadStreamOptions): Promise<StreamInfo> {
   const { config, state } = load
-  const question = `STREAM.RESTORE.${config.name}`
-  const { deliver_subject: subject } = await js.ask<{ deliver_subject: string }>(question, { config, state })
+  const apiSubject = `STREAM.RESTORE.${config.name}`
+  const { deliver_subject: subject } = await js.ask<{ deliver_subject: string }>(apiSubject, { config, state })
   try {
     await sendFile(js, subject, load)
-    const made = await js.nc.request(subject, '', { timeout: ANSWER_MS * 10 })
-    return answerOf<StreamInfo>(made.string(), question)
+    const made = await js.nc.request(subject, '', { timeout: CHUNK_TIMEOUT_MS * 10 })
+    return parseApiResponse<StreamInfo>(made.string(), apiSubject)
   } catch (error) {
-    if (!isApiError(error, API.exists)) await removePartial(js, config)
+    if (!isApiError(error, API_ERRORS.exists)) await removePartial(js, config)
     throw restoreError(config.name, error)
   }
 }
 
-async function sendFile(js: JetStream, subject: string, { config, file, signal, onBytes }: Load): Promise<void> {
+async function sendFile(js: JetStream, subject: string, { config, file, signal, onBytes }: LoadStreamOptions): Promise<void> {
   const chunkBytes = Math.min(CHUNK, (js.nc.info?.max_payload ?? CHUNK) - 4096)
   const sent: Promise<void>[] = []
   let taken = 0
   const send = async (chunk: Buffer) => {
-    const reply = await js.nc.request(subject, chunk, { timeout: ANSWER_MS })
+    const reply = await js.nc.request(subject, chunk, { timeout: CHUNK_TIMEOUT_MS })
     // An empty reply is the acknowledgement. Any other reply carries an error.
-    if (reply.data.length > 0) answerOf(reply.string(), `STREAM.RESTORE.${config.name}`)
+    if (reply.data.length > 0) parseApiResponse(reply.string(), `STREAM.RESTORE.${config.name}`)
     taken += chunk.length
     onBytes(taken)
   }
@@ -70,7 +70,7 @@ async function sendFile(js: JetStream, subject: string, { config, file, signal, 
 async function removePartial(js: JetStream, { name, metadata }: StreamConfig): Promise<void> {
   if (js.nc.isClosed()) return
   const found = await findStream(js, name).catch(() => undefined)
-  if (found && found.config.metadata?.[MARK] === metadata?.[MARK]) await js.ask(`STREAM.DELETE.${name}`)
+  if (found && found.config.metadata?.[RESTORE_MARKER_KEY] === metadata?.[RESTORE_MARKER_KEY]) await js.ask(`STREAM.DELETE.${name}`)
 }
 
 const DAMAGED =

@@ -10,15 +10,15 @@ import type { StreamConfig, StreamInfo, StreamSource } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { type JetStream, listStreams, streamInfo } from './jetstream.ts'
 import type { ConsumersRecord } from './records.ts'
-import { isOlder, KNOWS_ORIGINS } from './versions.ts'
+import { isOlder, ORIGIN_DETECTION_VERSION } from './versions.ts'
 
-type Position = ConsumersRecord['sources'][number]
+type SourcePosition = ConsumersRecord['sources'][number]
 
 /** Returns a stream's last sequence after the restore, or undefined if the stream is not restored. */
-export type LastSeq = (stream: string) => number | undefined
+export type LastSequenceLookup = (stream: string) => number | undefined
 
-export const lastSeqIn =
-  ({ inventory = {} }: Manifest, names: readonly string[]): LastSeq =>
+export const createLastSequenceLookup =
+  ({ inventory = {} }: Manifest, names: readonly string[]): LastSequenceLookup =>
   (stream) =>
     names.includes(stream) ? Number(inventory[`stream ${stream}`]?.['lastSeq']) : undefined
 
@@ -28,35 +28,39 @@ interface Follower {
 }
 
 /** Returns the live streams that are not restored but copy from a restored stream. */
-function followers(live: readonly StreamInfo[], restored: LastSeq, of: (config: StreamConfig) => StreamSource[]): Follower[] {
+function findFollowers(
+  live: readonly StreamInfo[],
+  restored: LastSequenceLookup,
+  of: (config: StreamConfig) => StreamSource[],
+): Follower[] {
   const outside = live.filter(({ config }) => restored(config.name) === undefined)
   return outside.flatMap((info) =>
     of(info.config).flatMap((source) => (source.external || restored(source.name) === undefined ? [] : [{ info, source }])),
   )
 }
 
-const mirrorOf = ({ mirror }: StreamConfig): StreamSource[] => (mirror ? [mirror] : [])
-const sourcesOf = ({ sources }: StreamConfig): StreamSource[] => sources ?? []
+const getMirror = ({ mirror }: StreamConfig): StreamSource[] => (mirror ? [mirror] : [])
+const getSources = ({ sources }: StreamConfig): StreamSource[] => sources ?? []
 
 /**
  * Checks that no follower would miss or duplicate messages after the restore.
  * @throws SOURCE_UNFIT otherwise.
  */
-export async function requireFollowersFit(js: JetStream, config: NatsSourceConfig, restored: LastSeq): Promise<void> {
+export async function requireSafeFollowers(js: JetStream, config: NatsSourceConfig, restored: LastSequenceLookup): Promise<void> {
   // The stream list omits source positions, so request each sourcing stream separately.
   const live = await Promise.all((await listStreams(js)).map((info) => (info.config.sources ? streamInfo(js, info.config.name) : info)))
-  for (const { info, source } of followers(live, restored, mirrorOf)) {
+  for (const { info, source } of findFollowers(live, restored, getMirror)) {
     if (info.state.last_seq <= (restored(source.name) as number)) continue
-    throw unfit(
+    throw followerError(
       `Cannot restore ${source.name}: its mirror ${info.config.name} is at message ${info.state.last_seq}, ahead of the restored ${restored(source.name)}, and would miss the messages in between`,
       info.config.name,
       `also restore ${info.config.name} with --part, or delete it, and create it again after the restore`,
     )
   }
-  for (const { info, source } of followers(live, restored, sourcesOf)) {
-    const reason = whyNot(js, config, info, source)
+  for (const { info, source } of findFollowers(live, restored, getSources)) {
+    const reason = findResumeObstacle(js, config, info, source)
     if (!reason) continue
-    throw unfit(
+    throw followerError(
       `Cannot restore ${source.name}: ${info.config.name} copies from it, and would import everything a second time: ${reason}`,
       info.config.name,
       `also restore ${info.config.name} with --part; or remove ${source.name} from its sources, restore, and add it again with opt_start_seq after its last message`,
@@ -64,26 +68,26 @@ export async function requireFollowersFit(js: JetStream, config: NatsSourceConfi
   }
 }
 
-function whyNot(js: JetStream, { sourcing }: NatsSourceConfig, info: StreamInfo, source: StreamSource): string | undefined {
+function findResumeObstacle(js: JetStream, { sourcing }: NatsSourceConfig, info: StreamInfo, source: StreamSource): string | undefined {
   const version = js.nc.info?.version ?? ''
   if (sourcing === 'refuse') return 'sourcing: refuse is configured'
-  if (isOlder(version, KNOWS_ORIGINS)) return `NATS ${version} cannot continue at a certain message`
+  if (isOlder(version, ORIGIN_DETECTION_VERSION)) return `NATS ${version} cannot continue at a certain message`
   // A stream that has fetched nothing reports no position.
-  const known = info.state.messages === 0 || positionOf(info.sources ?? [], source)?.seq !== undefined
+  const known = info.state.messages === 0 || findSourcePosition(info.sources ?? [], source)?.seq !== undefined
   return known ? undefined : 'it does not report how far it has copied'
 }
 
 /** Sets the resume sequence on the streams that source `origin`. Call it before `origin` is deleted. Returns notes for the operator. */
-export async function tellFollowers(js: JetStream, origin: string, restored: LastSeq): Promise<string[]> {
+export async function repositionFollowers(js: JetStream, origin: string, restored: LastSequenceLookup): Promise<string[]> {
   const notes: string[] = []
-  for (const { info } of followers(await listStreams(js), restored, sourcesOf)) {
+  for (const { info } of findFollowers(await listStreams(js), restored, getSources)) {
     const { name } = info.config
     if (!info.config.sources?.some((source) => source.name === origin && !source.external)) continue
     const { config, sources } = await streamInfo(js, name)
-    const only: LastSeq = (stream) => (stream === origin ? restored(origin) : undefined)
-    const told = continued(config, sources ?? [], only)
-    await js.ask(`STREAM.UPDATE.${name}`, { ...config, sources: told.sources })
-    notes.push(...told.notes)
+    const only: LastSequenceLookup = (stream) => (stream === origin ? restored(origin) : undefined)
+    const resumed = withResumeSequences(config, sources ?? [], only)
+    await js.ask(`STREAM.UPDATE.${name}`, { ...config, sources: resumed.sources })
+    notes.push(...resumed.notes)
   }
   return notes
 }
@@ -92,16 +96,16 @@ export async function tellFollowers(js: JetStream, origin: string, restored: Las
  * Returns the stream's sources with `opt_start_seq` set for each restored origin. If the stream is restored too (`itself`), this applies to
  * every source with a recorded position, because the other origins may have been recreated.
  */
-export function continued(
+export function withResumeSequences(
   config: StreamConfig,
-  positions: readonly Position[],
-  restored: LastSeq,
+  positions: readonly SourcePosition[],
+  restored: LastSequenceLookup,
   { itself = false } = {},
 ): { sources: StreamSource[] | undefined; notes: string[] } {
   const notes: string[] = []
   const sources = config.sources?.map((source) => {
     const last = source.external ? undefined : restored(source.name)
-    const fetched = positionOf(positions, source)?.seq
+    const fetched = findSourcePosition(positions, source)?.seq
     if (fetched === undefined || (last === undefined && !itself)) return source
     // Sequences beyond the restored origin's last sequence will be reused for new messages.
     const from = Math.min(fetched, last ?? fetched) + 1
@@ -112,12 +116,13 @@ export function continued(
   return { sources, notes }
 }
 
-const positionOf = (positions: readonly Position[], source: StreamSource): Position | undefined =>
-  positions.find((position) => keyOf(position as StreamSource) === keyOf(source))
+const findSourcePosition = (positions: readonly SourcePosition[], source: StreamSource): SourcePosition | undefined =>
+  positions.find((position) => sourceKey(position as StreamSource) === sourceKey(source))
 
-function keyOf({ name, filter_subject: filter = '', external, subject_transforms }: StreamSource): string {
+function sourceKey({ name, filter_subject: filter = '', external, subject_transforms }: StreamSource): string {
   const transforms = ((subject_transforms ?? []) as { src: string; dest: string }[]).map(({ src, dest }) => [src, dest])
   return JSON.stringify([name, filter, external?.api ?? '', transforms])
 }
 
-const unfit = (message: string, object: string, next: string): HoldfastError => new HoldfastError('SOURCE_UNFIT', message, { object, next })
+const followerError = (message: string, object: string, next: string): HoldfastError =>
+  new HoldfastError('SOURCE_UNFIT', message, { object, next })

@@ -2,32 +2,32 @@
 import { readFile } from 'node:fs/promises'
 import { type Authenticator, type ConnectionOptions, credsAuthenticator, nkeyAuthenticator } from 'nats'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { DriverWiring } from '../driver.ts'
+import type { DriverDependencies } from '../driver.ts'
 import type { NatsSourceConfig } from './config.ts'
-import type { Place } from './jetstream.ts'
+import type { NatsEndpoint } from './jetstream.ts'
 
-type Secrets = Pick<DriverWiring, 'secret'>
+type Secrets = Pick<DriverDependencies, 'secret'>
 
-export function livePlace(config: NatsSourceConfig, wiring: Secrets): Place {
+export function createSourceEndpoint(config: NatsSourceConfig, wiring: Secrets): NatsEndpoint {
   return {
     servers: config.servers.join(', '),
     domain: config.jsDomain,
-    options: async () => ({ servers: config.servers, ...(await credentialsOf(config, wiring)), ...(await tlsOf(config)) }),
+    options: async () => ({ servers: config.servers, ...(await resolveCredentials(config, wiring)), ...(await resolveTlsOptions(config)) }),
   }
 }
 
-async function credentialsOf(config: NatsSourceConfig, { secret }: Secrets): Promise<ConnectionOptions> {
+async function resolveCredentials(config: NatsSourceConfig, { secret }: Secrets): Promise<ConnectionOptions> {
   const { token, user, password, nkeySeed, credentials } = config
   if (token !== undefined) return { token: await secret(token) }
   if (user !== undefined) return { user, pass: password === undefined ? '' : await secret(password) }
   const bytes = async (reference: string) => new TextEncoder().encode(await secret(reference))
-  if (nkeySeed !== undefined) return { authenticator: usable('nkeySeed', nkeyAuthenticator, await bytes(nkeySeed)) }
-  if (credentials !== undefined) return { authenticator: usable('credentials', credsAuthenticator, await bytes(credentials)) }
+  if (nkeySeed !== undefined) return { authenticator: createAuthenticator('nkeySeed', nkeyAuthenticator, await bytes(nkeySeed)) }
+  if (credentials !== undefined) return { authenticator: createAuthenticator('credentials', credsAuthenticator, await bytes(credentials)) }
   return {}
 }
 
 /** Validates a key before connecting. The client's own error is discarded because it might contain the secret. */
-function usable(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: Uint8Array): Authenticator {
+function createAuthenticator(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: Uint8Array): Authenticator {
   const authenticator = make(bytes)
   try {
     authenticator('nonce')
@@ -40,7 +40,7 @@ function usable(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: 
   }
 }
 
-async function tlsOf({ tls, servers }: NatsSourceConfig): Promise<ConnectionOptions> {
+async function resolveTlsOptions({ tls, servers }: NatsSourceConfig): Promise<ConnectionOptions> {
   if (!tls) return servers.some((server) => server.startsWith('tls://')) ? { tls: {} } : {}
   for (const file of Object.values(tls)) {
     await readFile(file).catch((error: unknown) => {

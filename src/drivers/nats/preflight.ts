@@ -1,47 +1,47 @@
 /** Read-only checks that a NATS backup can succeed. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
-import { serverOf, type StreamInfo } from './answers.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { getStreamServerVersion, type StreamInfo } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { listStreams, type Place, withJetStream } from './jetstream.ts'
-import { matching, selected } from './select.ts'
-import { EXACT_SNAPSHOTS, isOlder, OLDEST, programVersion } from './versions.ts'
+import { listStreams, type NatsEndpoint, withJetStream } from './jetstream.ts'
+import { filterByPattern, selectStreams } from './select.ts'
+import { EXACT_SNAPSHOTS_VERSION, isOlder, MIN_SERVER_VERSION, programVersion } from './versions.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
-export async function preflight(config: NatsSourceConfig, place: Place, context: DriverContext): Promise<Preflight> {
+export async function preflight(config: NatsSourceConfig, endpoint: NatsEndpoint, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  return withJetStream(place, context.signal, async (js) => {
+  return withJetStream(endpoint, context.signal, async (js) => {
     const version = js.nc.info?.version ?? ''
-    if (isOlder(version, OLDEST))
+    if (isOlder(version, MIN_SERVER_VERSION))
       throw new HoldfastError(
         'VERSION_UNFIT',
-        `Cannot back up ${place.servers}: it is NATS ${version}, and the oldest supported version is ${OLDEST}`,
+        `Cannot back up ${endpoint.servers}: it is NATS ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
         {
-          object: place.servers,
-          next: `update the server to ${OLDEST} or later`,
+          object: endpoint.servers,
+          next: `update the server to ${MIN_SERVER_VERSION} or later`,
         },
       )
     await js.ask('INFO')
     const all = await listStreams(js)
-    const streams = selected(config, all)
+    const streams = selectStreams(config, all)
     const findings = [
-      selectionFinding(config, all, streams),
-      memoryFinding(version, streams),
-      await programFinding(config, version, context.signal),
+      checkSelection(config, all, streams),
+      checkMemoryStreams(version, streams),
+      await checkServerProgram(config, version, context.signal),
     ]
     return {
       versions: { 'nats-server': version },
       estimateBytes: streams.reduce((sum, { state }) => sum + state.bytes, 0),
-      findings: findings.filter((finding): finding is Finding => finding !== undefined),
+      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
     }
   })
 }
 
 /** Fails if a pattern matches no stream. A misspelled name would otherwise omit the stream from every backup. */
-function selectionFinding({ streams: { include, exclude } }: NatsSourceConfig, all: StreamInfo[], chosen: StreamInfo[]): Finding {
+function checkSelection({ streams: { include, exclude } }: NatsSourceConfig, all: StreamInfo[], chosen: StreamInfo[]): PreflightCheck {
   const names = all.map((info) => info.config.name)
-  const empty = [...include, ...exclude].filter((pattern) => pattern !== '*' && matching(pattern, names).length === 0)
+  const empty = [...include, ...exclude].filter((pattern) => pattern !== '*' && filterByPattern(pattern, names).length === 0)
   const ok = empty.length === 0 && chosen.length > 0
   const wrong = empty.length > 0 ? `no stream matches ${empty.join(', ')}` : 'there is no stream to back up'
   return {
@@ -53,8 +53,10 @@ function selectionFinding({ streams: { include, exclude } }: NatsSourceConfig, a
   }
 }
 
-function memoryFinding(version: string, streams: StreamInfo[]): Finding | undefined {
-  const left = streams.filter((info) => info.config.storage === 'memory' && isOlder(serverOf(info) ?? version, EXACT_SNAPSHOTS))
+function checkMemoryStreams(version: string, streams: StreamInfo[]): PreflightCheck | undefined {
+  const left = streams.filter(
+    (info) => info.config.storage === 'memory' && isOlder(getStreamServerVersion(info) ?? version, EXACT_SNAPSHOTS_VERSION),
+  )
   if (left.length === 0) return undefined
   const names = left.map((info) => info.config.name).join(', ')
   return {
@@ -63,14 +65,25 @@ function memoryFinding(version: string, streams: StreamInfo[]): Finding | undefi
     required: false,
     report: 'byCapture',
     detail: `NATS ${version} cannot make snapshots of ${names}: they are left out`,
-    next: `update the server to ${EXACT_SNAPSHOTS} or later, or exclude them`,
+    next: `update the server to ${EXACT_SNAPSHOTS_VERSION} or later, or exclude them`,
   }
 }
 
 /** Checks the worker's `nats-server`. The check is optional, because backups run without it; verification needs it. */
-async function programFinding({ programs: { server } }: NatsSourceConfig, version: string, signal: AbortSignal): Promise<Finding> {
+async function checkServerProgram(
+  { programs: { server } }: NatsSourceConfig,
+  version: string,
+  signal: AbortSignal,
+): Promise<PreflightCheck> {
   const next = `install nats-server ${version} or later on the worker, or set programs.server of the source`
-  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })
+  const finding = (ok: boolean, detail: string): PreflightCheck => ({
+    name: 'scratch server',
+    ok,
+    required: false,
+    report: 'note',
+    detail,
+    next,
+  })
   try {
     const own = await programVersion(server, signal)
     return finding(!isOlder(own, version), `${server} is ${own}, the source ${version}`)

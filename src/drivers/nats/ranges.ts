@@ -1,9 +1,9 @@
 /** Sets of sequences, kept as ranges: most streams have few gaps. */
 
 /** An inclusive range of sequences. Sets of sequences are stored as ranges because most streams have few gaps. */
-export type Range = readonly [number, number]
+export type SequenceRange = readonly [number, number]
 
-export function createRanges(): { add(seq: number): void; all(): Range[] } {
+export function createRanges(): { add(seq: number): void; all(): SequenceRange[] } {
   // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent ranges.
   const byEnd = new Map<number, [number, number]>()
   return {
@@ -28,12 +28,12 @@ export function createRanges(): { add(seq: number): void; all(): Range[] } {
 }
 
 /** Returns true if `seq` is in one of the ranges, which must be sorted. */
-export function isIn(ranges: readonly Range[], seq: number): boolean {
+export function isInRanges(ranges: readonly SequenceRange[], seq: number): boolean {
   let low = 0
   let high = ranges.length - 1
   while (low <= high) {
     const middle = (low + high) >> 1
-    const [from, to] = ranges[middle] as Range
+    const [from, to] = ranges[middle] as SequenceRange
     if (seq < from) high = middle - 1
     else if (seq > to) low = middle + 1
     else return true

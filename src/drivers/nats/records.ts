@@ -4,13 +4,13 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
 import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './answers.ts'
-import type { Range } from './ranges.ts'
+import type { SequenceRange } from './ranges.ts'
 
 /** Artifact roles of a stream. */
 export const ROLES = { snapshot: 'stream', answer: 'stream-config', consumers: 'consumers' } as const
 
 /** Contents of `backup.json`, which `nats stream restore` expects next to a snapshot. */
-export interface Answer {
+export interface SnapshotResponse {
   config: StreamConfig
   state: StreamState
 }
@@ -28,7 +28,7 @@ export interface ConsumersRecord {
    * Sequences that the content digest covers. Set only if it covers fewer messages than the snapshot, for example after deletions during
    * the backup.
    */
-  compared?: Range[]
+  compared?: SequenceRange[]
 }
 
 /** A stream's entry in `manifest.consistency.streams`. */
@@ -44,7 +44,7 @@ export interface StreamRecord {
 }
 
 /** Returns a folder name that is valid in every store: the URL-encoded stream name, or its hash if that is too long. */
-export function folderOf(stream: string): string {
+export function streamFolderName(stream: string): string {
   const encoded = encodeURIComponent(stream).replaceAll('*', '%2A')
   return encoded.length <= 200 ? encoded : blake3(Buffer.from(stream)).toString('hex')
 }
@@ -53,7 +53,7 @@ export function folderOf(stream: string): string {
  * Returns the manifest's stream records by stream name.
  * @throws INTEGRITY if the manifest has none.
  */
-export function streamsIn(manifest: Manifest): Record<string, StreamRecord> {
+export function getStreamRecords(manifest: Manifest): Record<string, StreamRecord> {
   const { streams } = manifest.consistency as { streams?: Record<string, StreamRecord> }
   if (streams) return streams
   const object = `${manifest.source}/${manifest.id}`
@@ -64,8 +64,8 @@ export function streamsIn(manifest: Manifest): Record<string, StreamRecord> {
  * Returns the sorted names of the streams to restore: `parts`, or all streams by default.
  * @throws INPUT_INVALID if a part is not in the recovery point.
  */
-export function wantedOf(manifest: Manifest, parts: readonly string[] | undefined): string[] {
-  const names = Object.keys(streamsIn(manifest)).sort()
+export function selectStreamsToRestore(manifest: Manifest, parts: readonly string[] | undefined): string[] {
+  const names = Object.keys(getStreamRecords(manifest)).sort()
   const unknown = parts?.find((part) => !names.includes(part))
   if (unknown === undefined) return parts ? names.filter((name) => parts.includes(name)) : names
   throw new HoldfastError('INPUT_INVALID', `${manifest.source}/${manifest.id} has no stream ${unknown}`, {
@@ -74,15 +74,15 @@ export function wantedOf(manifest: Manifest, parts: readonly string[] | undefine
   })
 }
 
-export interface StreamParts extends StreamRecord {
+export interface StreamArtifacts extends StreamRecord {
   name: string
   snapshot: Artifact
   answer: Artifact
   consumers: Artifact
 }
 
-export function partsOf(manifest: Manifest, name: string): StreamParts {
-  const record = streamsIn(manifest)[name] as StreamRecord
+export function getStreamArtifacts(manifest: Manifest, name: string): StreamArtifacts {
+  const record = getStreamRecords(manifest)[name] as StreamRecord
   const find = (role: string): Artifact => {
     const found = manifest.artifacts.find((artifact) => artifact.role === role && artifact.part.startsWith(`${record.folder}/`))
     if (found) return found
@@ -92,14 +92,14 @@ export function partsOf(manifest: Manifest, name: string): StreamParts {
 }
 
 /** All stored data of a stream except the snapshot bytes. */
-export interface StreamPoint extends Answer {
-  parts: StreamParts
+export interface StoredStream extends SnapshotResponse {
+  parts: StreamArtifacts
   record: ConsumersRecord
 }
 
-export async function readStream(manifest: Manifest, source: ArtifactSource, name: string): Promise<StreamPoint> {
-  const parts = partsOf(manifest, name)
-  const { config, state } = await readJson<Answer>(source, parts.answer)
+export async function readStoredStream(manifest: Manifest, source: ArtifactSource, name: string): Promise<StoredStream> {
+  const parts = getStreamArtifacts(manifest, name)
+  const { config, state } = await readJson<SnapshotResponse>(source, parts.answer)
   if (config.name === name) return { parts, config, state, record: await readJson<ConsumersRecord>(source, parts.consumers) }
   throw new HoldfastError('INTEGRITY', `${parts.answer.key} belongs to the stream ${config.name}, not to ${name}`, {
     object: parts.answer.key,

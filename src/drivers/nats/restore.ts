@@ -4,29 +4,36 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Restored } from '../driver.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { addMissing } from './consumers.ts'
+import { recreateMissingConsumers } from './consumers.ts'
 import type { JetStream } from './jetstream.ts'
 import { loadStream } from './load.ts'
-import { changedIn, scratchConfig } from './quiet.ts'
-import { type ConsumersRecord, partsOf, readStream, type StreamPoint, streamsIn, wantedOf } from './records.ts'
+import { listChangedFields, toScratchStreamConfig } from './quiet.ts'
+import {
+  type ConsumersRecord,
+  getStreamArtifacts,
+  readStoredStream,
+  type StoredStream,
+  getStreamRecords,
+  selectStreamsToRestore,
+} from './records.ts'
 import { connectCommand, destroyScratch, makeScratch, scratchUrl, startScratch, withScratch } from './server.ts'
 import { isOlder, programVersion } from './versions.ts'
 
 /** Details of a restored stream that verification needs and the manifest lacks. They are stored in the scratch directory. */
-export interface Kept extends Pick<ConsumersRecord, 'compared'> {
+export interface StreamRestoreDetails extends Pick<ConsumersRecord, 'compared'> {
   /** Consumers that were missing from the snapshot and were recreated. */
   added: string[]
   /** Configuration fields that differ on the scratch server. */
   changed: string[]
 }
 
-export const keptFile = (dir: string, folder: string): string => join(dir, 'kept', `${folder}.json`)
+export const restoreDetailsPath = (dir: string, folder: string): string => join(dir, 'kept', `${folder}.json`)
 
-interface Wanted {
+interface ScratchRestoreOptions {
   dir: string
-  choice?: RestoreChoice | undefined
+  choice?: DriverRestoreOptions | undefined
 }
 
 export async function restoreScratch(
@@ -34,9 +41,9 @@ export async function restoreScratch(
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, choice }: Wanted,
-): Promise<Restored> {
-  const names = wantedOf(manifest, choice?.parts)
+  { dir, choice }: ScratchRestoreOptions,
+): Promise<RestoreOutput> {
+  const names = selectStreamsToRestore(manifest, choice?.parts)
   await requireVersion(config.programs.server, manifest, names, context.signal)
   await makeScratch(dir)
   try {
@@ -45,10 +52,10 @@ export async function restoreScratch(
     await startScratch(config.programs.server, dir, context.signal)
     await mkdir(join(dir, 'kept'))
     await withScratch(dir, context.signal, async (js) => {
-      for (const name of names) await restoreStream({ js, context, source, dir }, await readStream(manifest, source, name))
+      for (const name of names) await restoreStream({ js, context, source, dir }, await readStoredStream(manifest, source, name))
     })
     const url = await scratchUrl(dir)
-    const bytes = names.reduce((sum, name) => sum + partsOf(manifest, name).bytes, 0)
+    const bytes = names.reduce((sum, name) => sum + getStreamArtifacts(manifest, name).bytes, 0)
     const target = { kind: 'scratch' as const, dir, connection: url, database: names.join(', '), connect: connectCommand(dir, url) }
     return { target, bytes }
   } catch (error) {
@@ -57,34 +64,37 @@ export async function restoreScratch(
   }
 }
 
-interface Filling {
+interface StreamRestoreContext {
   js: JetStream
   context: DriverContext
   source: ArtifactSource
   dir: string
 }
 
-async function restoreStream({ js, context, source, dir }: Filling, { parts, config, state, record }: StreamPoint): Promise<void> {
+async function restoreStream(
+  { js, context, source, dir }: StreamRestoreContext,
+  { parts, config, state, record }: StoredStream,
+): Promise<void> {
   const { name, folder } = parts
   context.onProgress({ phase: `stream ${name}`, totalBytes: parts.snapshot.plainBytes ?? 0 })
   const file = join(dir, 'snapshot')
   await source.toFile(parts.snapshot, file)
-  const copy = scratchConfig(config, 'scratch')
+  const copy = toScratchStreamConfig(config, 'scratch')
   const onBytes = (bytes: number) => context.onProgress({ phase: `stream ${name}`, bytes })
   await loadStream(js, { config: copy, state, file, signal: context.signal, onBytes })
   await rm(file)
   const { compared } = record
-  const kept: Kept = {
-    added: await addMissing(js, copy, record),
-    changed: changedIn(config, copy),
+  const details: StreamRestoreDetails = {
+    added: await recreateMissingConsumers(js, copy, record),
+    changed: listChangedFields(config, copy),
     ...(compared && { compared }),
   }
-  await writeFile(keptFile(dir, folder), JSON.stringify(kept))
+  await writeFile(restoreDetailsPath(dir, folder), JSON.stringify(details))
 }
 
 async function requireVersion(program: string, manifest: Manifest, names: readonly string[], signal: AbortSignal): Promise<void> {
   const version = await programVersion(program, signal)
-  const newer = newerThan(version, manifest, names)
+  const newer = findNewerSnapshot(version, manifest, names)
   if (!newer) return
   throw new HoldfastError(
     'VERSION_UNFIT',
@@ -97,9 +107,13 @@ async function requireVersion(program: string, manifest: Manifest, names: readon
 }
 
 /** Returns the first stream whose snapshot comes from a server newer than `version`, if any. */
-export function newerThan(version: string, manifest: Manifest, names: readonly string[]): { name: string; version: string } | undefined {
-  const name = names.find((one) => isOlder(version, streamsIn(manifest)[one]?.version ?? ''))
-  return name === undefined ? undefined : { name, version: streamsIn(manifest)[name]?.version ?? '' }
+export function findNewerSnapshot(
+  version: string,
+  manifest: Manifest,
+  names: readonly string[],
+): { name: string; version: string } | undefined {
+  const name = names.find((one) => isOlder(version, getStreamRecords(manifest)[one]?.version ?? ''))
+  return name === undefined ? undefined : { name, version: getStreamRecords(manifest)[name]?.version ?? '' }
 }
 
 /**
@@ -107,7 +121,7 @@ export function newerThan(version: string, manifest: Manifest, names: readonly s
  * @throws SPACE_SHORT otherwise.
  */
 export async function requireSpace(dir: string, manifest: Manifest, names: readonly string[]): Promise<void> {
-  const parts = names.map((name) => partsOf(manifest, name))
+  const parts = names.map((name) => getStreamArtifacts(manifest, name))
   const need = parts.reduce((sum, { bytes }) => sum + bytes, 0) + Math.max(0, ...parts.map(({ snapshot }) => snapshot.plainBytes ?? 0))
   const { bavail, bsize } = await statfs(dir)
   if (bavail * bsize >= need * 1.1) return

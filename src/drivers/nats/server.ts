@@ -4,22 +4,22 @@ import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
-import { makeOwnFolder, removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
 import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
-import { type JetStream, type Place, withJetStream } from './jetstream.ts'
+import { type JetStream, type NatsEndpoint, withJetStream } from './jetstream.ts'
 
 const START_MS = 120_000
-const logOf = (dir: string): string => join(dir, 'server.log')
-const tokenOf = (dir: string): string => join(dir, 'token')
+const logPath = (dir: string): string => join(dir, 'server.log')
+const tokenPath = (dir: string): string => join(dir, 'token')
 
 /** Creates an empty scratch directory with a new token. Removes any leftovers of an earlier attempt first. */
 export async function makeScratch(dir: string): Promise<void> {
   await destroyScratch(dir)
   // The server runs as the worker's user.
-  await makeOwnFolder(dir)
-  await writeFile(tokenOf(dir), randomBytes(24).toString('hex'), { mode: 0o600 })
+  await createMarkedDir(dir)
+  await writeFile(tokenPath(dir), randomBytes(24).toString('hex'), { mode: 0o600 })
 }
 
 /** Starts the server unless it is already running, and waits until JetStream responds. */
@@ -27,28 +27,28 @@ export async function startScratch(program: string, dir: string, signal?: AbortS
   if ((await processesIn(dir)).length === 0) {
     for (const stale of await portFiles(dir)) await rm(join(dir, stale))
     const configFile = join(dir, 'server.conf')
-    await writeFile(configFile, await configuration(dir), { mode: 0o600 })
+    await writeFile(configFile, await buildServerConfig(dir), { mode: 0o600 })
     // Start a new session, so that the server survives the worker.
     const script = 'exec setsid --fork "$0" -c "$1" >>"$2" 2>&1 </dev/null'
-    await run({ program: 'sh', args: ['-c', script, program, configFile, logOf(dir)], cwd: dir }, { signal })
+    await run({ program: 'sh', args: ['-c', script, program, configFile, logPath(dir)], cwd: dir }, { signal })
   }
-  const answers = async () => {
+  const isReady = async () => {
     if (await withScratch(dir, signal, (js) => js.ask('INFO')).catch(() => undefined)) return true
     signal?.throwIfAborted()
     // The process check follows the failed request. If the server exits after the check, the next poll detects it.
-    if ((await processesIn(dir)).length === 0) throw await notStarted(dir)
+    if ((await processesIn(dir)).length === 0) throw await startFailedError(dir)
     return false
   }
-  await until(answers, { timeoutMs: START_MS, everyMs: 50, what: `the NATS server in ${dir}`, signal })
+  await until(isReady, { timeoutMs: START_MS, everyMs: 50, what: `the NATS server in ${dir}`, signal })
 }
 
 /** Builds the server configuration. The kernel chooses the port, and the server writes it to a `.ports` file. */
-async function configuration(dir: string): Promise<string> {
+async function buildServerConfig(dir: string): Promise<string> {
   const lines = [
     'listen: "127.0.0.1:-1"',
     `ports_file_dir: ${JSON.stringify(dir)}`,
     'server_name: "holdfast-scratch"',
-    `authorization { token: ${JSON.stringify(await readFile(tokenOf(dir), 'utf8'))} }`,
+    `authorization { token: ${JSON.stringify(await readFile(tokenPath(dir), 'utf8'))} }`,
     // A stream may hold messages larger than the default limit.
     'max_payload: 64MB',
     'max_pending: 256MB',
@@ -67,29 +67,32 @@ export async function scratchUrl(dir: string): Promise<string> {
   throw new HoldfastError('SOURCE_UNREACHABLE', `the NATS server in ${dir} has not reported its address yet`, { object: dir })
 }
 
-function scratchPlace(dir: string): Place {
+function createScratchEndpoint(dir: string): NatsEndpoint {
   return {
     servers: `the scratch server in ${dir}`,
-    options: async () => ({ servers: await scratchUrl(dir), token: await readFile(tokenOf(dir), 'utf8') }),
+    options: async () => ({ servers: await scratchUrl(dir), token: await readFile(tokenPath(dir), 'utf8') }),
   }
 }
 
 export const withScratch = <T>(dir: string, signal: AbortSignal | undefined, work: (js: JetStream) => Promise<T>): Promise<T> =>
-  withJetStream(scratchPlace(dir), signal, work)
+  withJetStream(createScratchEndpoint(dir), signal, work)
 
 /** Returns a shell command for the operator. It reads the token from its file, so the token is not printed. */
 export const connectCommand = (dir: string, url: string): string =>
-  `NATS_URL=${url} NATS_USER="$(cat ${shellWord(tokenOf(dir))})" nats stream ls`
+  `NATS_URL=${url} NATS_USER="$(cat ${quoteShellArg(tokenPath(dir))})" nats stream ls`
 
 /** Stops the server and removes its directory. Idempotent, and may be called from any process. */
 export async function destroyScratch(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+  await requireMarkedDir(dir)
   await stopProcessesIn(dir)
-  await removeOwnFolder(dir)
+  await removeMarkedDir(dir)
 }
 
-async function notStarted(dir: string): Promise<HoldfastError> {
-  const log = await readFile(logOf(dir), 'utf8').catch((error: unknown) => messageOf(error))
+async function startFailedError(dir: string): Promise<HoldfastError> {
+  const log = await readFile(logPath(dir), 'utf8').catch((error: unknown) => messageOf(error))
   const lines = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `Cannot start a NATS server in ${dir}: ${lines}`, { object: dir, next: `read ${logOf(dir)}` })
+  return new HoldfastError('PROCESS_FAILED', `Cannot start a NATS server in ${dir}: ${lines}`, {
+    object: dir,
+    next: `read ${logPath(dir)}`,
+  })
 }

@@ -8,9 +8,9 @@ import { Readable } from 'node:stream'
 import { createInbox, type Msg, type Subscription } from 'nats'
 import { HoldfastError } from '../../core/errors.ts'
 import type { StreamConfig, StreamState } from './answers.ts'
-import { answerOf, findStream, type JetStream } from './jetstream.ts'
+import { parseApiResponse, findStream, type JetStream } from './jetstream.ts'
 
-export interface Snapshot {
+export interface StreamSnapshot {
   /** The server's raw response. It holds `config` and `state`, which are not in the snapshot itself. */
   answer: Buffer
   config: StreamConfig
@@ -19,7 +19,7 @@ export interface Snapshot {
   stream: Readable
 }
 
-export interface SnapshotOptions {
+export interface StreamSnapshotOptions {
   /** Creation time of the stream, used to detect that it was deleted and recreated. */
   created: string
   withoutConsumers?: boolean
@@ -33,28 +33,28 @@ export interface SnapshotOptions {
 const BRIDGE_EVERY_MS = 2_000
 const BRIDGE_BYTES = 64 * 1024 * 1024
 const SILENCE_MS = 5_000
-const SILENCES = 12
+const MAX_SILENCES = 12
 
-export async function openSnapshot(js: JetStream, stream: string, options: SnapshotOptions): Promise<Snapshot> {
+export async function openSnapshot(js: JetStream, stream: string, options: StreamSnapshotOptions): Promise<StreamSnapshot> {
   const inbox = createInbox()
-  const arrivals = createArrivals(options)
+  const arrivals = createChunkQueue(options)
   const subscription = js.nc.subscribe(inbox, {
     callback: (error, message) => arrivals.add(error ?? message),
   })
-  void js.nc.closed().then(() => arrivals.add(lost(stream, 'the connection ended')))
+  void js.nc.closed().then(() => arrivals.add(interruptedError(stream, 'the connection ended')))
   try {
     await js.nc.flush()
     const { chunkBytes, windowBytes } = options
-    const question = `STREAM.SNAPSHOT.${stream}`
-    const answer = await js.text(question, {
+    const apiSubject = `STREAM.SNAPSHOT.${stream}`
+    const answer = await js.text(apiSubject, {
       deliver_subject: inbox,
       no_consumers: options.withoutConsumers === true,
       jsck: false,
       ...(chunkBytes && { chunk_size: chunkBytes }),
       ...(windowBytes && { window_size: windowBytes }),
     })
-    const { config, state } = answerOf<Pick<Snapshot, 'config' | 'state'>>(answer, question)
-    const chunks = chunksOf({ js, stream, arrivals, subscription, created: options.created })
+    const { config, state } = parseApiResponse<Pick<StreamSnapshot, 'config' | 'state'>>(answer, apiSubject)
+    const chunks = readChunks({ js, stream, arrivals, subscription, created: options.created })
     return {
       answer: Buffer.from(answer),
       config,
@@ -68,29 +68,29 @@ export async function openSnapshot(js: JetStream, stream: string, options: Snaps
   }
 }
 
-interface Reading {
+interface SnapshotReader {
   js: JetStream
   stream: string
-  arrivals: Arrivals
+  arrivals: ChunkQueue
   subscription: Subscription
   created: string
 }
 
-async function* chunksOf(reading: Reading): AsyncGenerator<Buffer> {
+async function* readChunks(reading: SnapshotReader): AsyncGenerator<Buffer> {
   const { js, stream, arrivals, subscription, created } = reading
   let silences = 0
   try {
     for (let index = 1; ; ) {
       const arrived = await arrivals.next(SILENCE_MS)
       if (arrived === undefined) {
-        await requireThere(js, stream, created)
-        if (++silences === SILENCES) throw lost(stream, `nothing came for ${(SILENCES * SILENCE_MS) / 1000} s`)
+        await requireSameStream(js, stream, created)
+        if (++silences === MAX_SILENCES) throw interruptedError(stream, `nothing came for ${(MAX_SILENCES * SILENCE_MS) / 1000} s`)
         continue
       }
       silences = 0
       if (arrived instanceof Error) throw arrived
-      if (arrived.data.length === 0) return await requireEnd(reading, arrived)
-      index += requireNext(stream, arrived, index)
+      if (arrived.data.length === 0) return await requireCleanEnd(reading, arrived)
+      index += requireNextChunk(stream, arrived, index)
       yield Buffer.from(arrived.data)
       arrivals.taken(arrived)
     }
@@ -104,35 +104,35 @@ async function* chunksOf(reading: Reading): AsyncGenerator<Buffer> {
  * Checks a chunk against the length and number in its reply subject. Returns 1, or 0 for the final partial chunk, which has no reply
  * subject.
  */
-function requireNext(stream: string, { reply, data }: Msg, index: number): number {
+function requireNextChunk(stream: string, { reply, data }: Msg, index: number): number {
   if (!reply) return 0
   const [length, number] = reply.split('.').slice(-2).map(Number)
   if (length === data.length && number === index) return 1
-  throw lost(stream, `chunk ${number} of ${length} bytes came as ${data.length} bytes where chunk ${index} was due`)
+  throw interruptedError(stream, `chunk ${number} of ${length} bytes came as ${data.length} bytes where chunk ${index} was due`)
 }
 
-async function requireEnd({ js, stream, created }: Reading, end: Msg): Promise<void> {
+async function requireCleanEnd({ js, stream, created }: SnapshotReader, end: Msg): Promise<void> {
   if (!hasFailed(end)) return
-  await requireThere(js, stream, created)
-  throw lost(stream, `${end.headers?.code} ${end.headers?.description}`)
+  await requireSameStream(js, stream, created)
+  throw interruptedError(stream, `${end.headers?.code} ${end.headers?.description}`)
 }
 
 /** Detects a failure. A successful end has status 204, or no status if the snapshot is smaller than one chunk. */
 const hasFailed = (arrived: Msg | Error): boolean =>
   arrived instanceof Error || (arrived.data.length === 0 && ![0, 204].includes(arrived.headers?.code ?? 0))
 
-async function requireThere(js: JetStream, stream: string, created: string): Promise<void> {
+async function requireSameStream(js: JetStream, stream: string, created: string): Promise<void> {
   if ((await findStream(js, stream))?.created === created) return
   throw new HoldfastError('NOT_FOUND', `the stream ${stream} was deleted during its snapshot`, { object: stream, retryable: true })
 }
 
-const lost = (stream: string, why: string): HoldfastError =>
+const interruptedError = (stream: string, why: string): HoldfastError =>
   new HoldfastError('SOURCE_UNREACHABLE', `the snapshot of ${stream} broke off: ${why}`, {
     object: stream,
     next: 'Holdfast tries again; if it keeps failing, check the log of the server and the speed of the repository',
   })
 
-interface Arrivals {
+interface ChunkQueue {
   add(arrived: Msg | Error): void
   /** Returns the next message, or undefined after the timeout. */
   next(timeoutMs: number): Promise<Msg | Error | undefined>
@@ -141,23 +141,23 @@ interface Arrivals {
   close(): void
 }
 
-function createArrivals({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_BYTES }: SnapshotOptions): Arrivals {
+function createChunkQueue({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_BYTES }: StreamSnapshotOptions): ChunkQueue {
   const waiting: (Msg | Error)[] = []
   const answered = new Set<Msg>()
   let held: Msg | undefined
   let wake = () => {}
-  let acted = Date.now()
-  const answer = (message: Msg) => {
-    acted = Date.now()
+  let lastAckAt = Date.now()
+  const acknowledge = (message: Msg) => {
+    lastAckAt = Date.now()
     if (message.reply) message.respond()
   }
   const bridge = setInterval(() => {
     const chunks = [...(held ? [held] : []), ...waiting].filter((one): one is Msg => !(one instanceof Error))
     const bytes = chunks.reduce((sum, { data }) => sum + data.length, 0)
     const next = chunks.find((one) => one.reply && !answered.has(one))
-    if (!next || Date.now() - acted < bridgeEveryMs || bytes >= bridgeBytes) return
+    if (!next || Date.now() - lastAckAt < bridgeEveryMs || bytes >= bridgeBytes) return
     answered.add(next)
-    answer(next)
+    acknowledge(next)
   }, bridgeEveryMs / 2)
   return {
     add(arrived) {
@@ -182,7 +182,7 @@ function createArrivals({ bridgeEveryMs = BRIDGE_EVERY_MS, bridgeBytes = BRIDGE_
     },
     taken(message) {
       held = undefined
-      if (!answered.delete(message)) answer(message)
+      if (!answered.delete(message)) acknowledge(message)
     },
     close: () => clearInterval(bridge),
   }

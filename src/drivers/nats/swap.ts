@@ -9,79 +9,83 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { Filling, Swapped } from '../driver.ts'
-import { makeOwnFolder, removeOwnFolder } from '../common/own-folder.ts'
+import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
+import { createMarkedDir, removeMarkedDir } from '../common/own-folder.ts'
 import type { StreamConfig, StreamInfo } from './answers.ts'
 import { compareStream } from './compare.ts'
-import { addMissing } from './consumers.ts'
-import { API, findStream, isApiError, isClustered, type JetStream, listStreams } from './jetstream.ts'
-import { type Journal, type Marks, marksOf, readJournal, removeJournal, writeJournal } from './journal.ts'
+import { recreateMissingConsumers } from './consumers.ts'
+import { API_ERRORS, findStream, isApiError, isClustered, type JetStream, listStreams } from './jetstream.ts'
+import { type NatsRestoreJournal, type RestoreMarkers, createMarkers, readJournal, removeJournal, writeJournal } from './journal.ts'
 import { loadStream } from './load.ts'
-import { notesOf } from './notes.ts'
-import { continued, type LastSeq, lastSeqIn, tellFollowers } from './origins.ts'
-import { changedIn, MARK, quietConfig } from './quiet.ts'
-import { type ConsumersRecord, readStream, type StreamPoint, wantedOf } from './records.ts'
-import { originsFirst } from './select.ts'
+import { buildOperatorNotes } from './notes.ts'
+import { withResumeSequences, type LastSequenceLookup, createLastSequenceLookup, repositionFollowers } from './origins.ts'
+import { listChangedFields, RESTORE_MARKER_KEY, isolateStreamConfig } from './quiet.ts'
+import { type ConsumersRecord, readStoredStream, type StoredStream, selectStreamsToRestore } from './records.ts'
+import { sortOriginsFirst } from './select.ts'
 
-export interface Swap {
+export interface ReplaceStreamsOptions {
   js: JetStream
   manifest: Manifest
   confirm: string
-  filling: Filling
+  filling: InPlaceCommitContext
   /** Repeats the precondition checks. Called only if no stream has been changed yet. */
   fresh(js: JetStream): Promise<void>
 }
 
-interface Work extends Swap {
-  marks: Marks
-  journal: Journal
-  restored: LastSeq
+interface ReplaceState extends ReplaceStreamsOptions {
+  marks: RestoreMarkers
+  journal: NatsRestoreJournal
+  restored: LastSequenceLookup
   notes: string[]
 }
 
-export async function swap(options: Swap): Promise<Swapped> {
+export async function replaceStreams(options: ReplaceStreamsOptions): Promise<InPlaceCommitResult> {
   const { js, manifest, confirm, filling } = options
-  const names = wantedOf(manifest, filling.choice.parts)
-  const marks = marksOf(manifest, confirm)
-  const restored = lastSeqIn(manifest, names)
-  const wanted = await readWanted(manifest, filling, names)
+  const names = selectStreamsToRestore(manifest, filling.choice.parts)
+  const marks = createMarkers(manifest, confirm)
+  const restored = createLastSequenceLookup(manifest, names)
+  const streams = await readStreamsInOrder(manifest, filling, names)
   const done = { database: names.join(', ') }
   const journal = await openJournal(options, names, marks)
-  if (!journal) return { ...done, notes: notesOf(wanted) }
-  const work: Work = { ...options, marks, journal, restored, notes: [] }
-  await makeOwnFolder(filling.dir)
+  if (!journal) return { ...done, notes: buildOperatorNotes(streams) }
+  const work: ReplaceState = { ...options, marks, journal, restored, notes: [] }
+  await createMarkedDir(filling.dir)
   try {
-    for (const one of wanted) await swapStream(work, one)
+    for (const one of streams) await replaceStream(work, one)
   } finally {
-    await removeOwnFolder(filling.dir)
+    await removeMarkedDir(filling.dir)
   }
   await removeJournal(js, manifest)
-  return { ...done, notes: [...work.notes, ...notesOf(wanted)] }
+  return { ...done, notes: [...work.notes, ...buildOperatorNotes(streams)] }
 }
 
 /** Reads the stored streams and sorts origins first, so that each follower finds its origin already restored. */
-async function readWanted(manifest: Manifest, { source }: Filling, names: readonly string[]): Promise<StreamPoint[]> {
-  const all = new Map<string, StreamPoint>()
-  for (const name of names) all.set(name, await readStream(manifest, source, name))
-  return originsFirst([...all.values()].map(({ config }) => config)).map(({ name }) => all.get(name) as StreamPoint)
+async function readStreamsInOrder(manifest: Manifest, { source }: InPlaceCommitContext, names: readonly string[]): Promise<StoredStream[]> {
+  const all = new Map<string, StoredStream>()
+  for (const name of names) all.set(name, await readStoredStream(manifest, source, name))
+  return sortOriginsFirst([...all.values()].map(({ config }) => config)).map(({ name }) => all.get(name) as StoredStream)
 }
 
 /** Resumes or creates the journal. Returns undefined if an earlier attempt has already restored every stream. */
-async function openJournal({ js, manifest, confirm, fresh }: Swap, names: readonly string[], marks: Marks): Promise<Journal | undefined> {
+async function openJournal(
+  { js, manifest, confirm, fresh }: ReplaceStreamsOptions,
+  names: readonly string[],
+  marks: RestoreMarkers,
+): Promise<NatsRestoreJournal | undefined> {
   const found = await readJournal(js, manifest)
   if (found?.confirm === confirm) return found
   const live = new Map((await listStreams(js)).map((info) => [info.config.name, info]))
   if (names.every((name) => isDone(live.get(name), marks))) return undefined
   await fresh(js)
   const replaced = names.flatMap((name) => (live.has(name) ? [[name, live.get(name)?.created ?? '']] : []))
-  const journal: Journal = { confirm, replaced: Object.fromEntries(replaced) as Record<string, string> }
+  const journal: NatsRestoreJournal = { confirm, replaced: Object.fromEntries(replaced) as Record<string, string> }
   await writeJournal(js, manifest, journal)
   return journal
 }
 
-const isDone = (info: StreamInfo | undefined, marks: Marks): boolean => info !== undefined && marks.isDone(info)
+const isDone = (info: StreamInfo | undefined, marks: RestoreMarkers): boolean => info !== undefined && marks.isDone(info)
 
-async function swapStream(work: Work, { parts, config, state, record }: StreamPoint): Promise<void> {
+async function replaceStream(work: ReplaceState, { parts, config, state, record }: StoredStream): Promise<void> {
   const { js, filling, marks } = work
   const { name } = parts
   if (isDone(await findStream(js, name), marks)) return
@@ -89,44 +93,44 @@ async function swapStream(work: Work, { parts, config, state, record }: StreamPo
   context.onProgress({ phase: `fetch ${name}`, totalBytes: parts.snapshot.plainBytes ?? 0 })
   const file = join(dir, 'snapshot')
   await source.toFile(parts.snapshot, file)
-  work.notes.push(...(await tellFollowers(js, name, work.restored)))
-  const placed = placedOn(js, config)
+  work.notes.push(...(await repositionFollowers(js, name, work.restored)))
+  const placed = adaptReplicaCount(js, config)
   if (placed.num_replicas < config.num_replicas)
     work.notes.push(`${name} had ${config.num_replicas} replicas, but a single server keeps only one`)
   const onBytes = (bytes: number) => context.onProgress({ phase: `restore ${name}`, bytes })
-  const load = { config: quietConfig(placed, marks.begun), state, file, signal: context.signal, onBytes }
+  const load = { config: isolateStreamConfig(placed, marks.begun), state, file, signal: context.signal, onBytes }
   // Try the restore before deleting. If the server rejects it for any reason other than a name conflict, the live stream survives.
   await loadStream(js, load).catch(async (error: unknown) => {
-    if (!isApiError(error, API.exists)) throw error
+    if (!isApiError(error, API_ERRORS.exists)) throw error
     await deleteReplaced(work, name)
     await loadStream(js, load).catch((failure: unknown) => {
-      throw left(work, name, failure)
+      throw withResumeHint(work, name, failure)
     })
   })
   await rm(file)
-  const added = await addMissing(js, placed, record)
+  const added = await recreateMissingConsumers(js, placed, record)
   if (added.length > 0)
     work.notes.push(
       `the consumers ${added.join(', ')} of ${name} were missing from its snapshot, and were created again at their last acknowledged message`,
     )
-  await requireEqual(work, name, record, added)
-  await open(work, placed, record)
+  await requireMatchesInventory(work, name, record, added)
+  await activateStream(work, placed, record)
 }
 
-const placedOn = (js: JetStream, config: StreamConfig): StreamConfig => (isClustered(js) ? config : { ...config, num_replicas: 1 })
+const adaptReplicaCount = (js: JetStream, config: StreamConfig): StreamConfig => (isClustered(js) ? config : { ...config, num_replicas: 1 })
 
 /**
  * Deletes a stream only if it is the confirmed one or a partial stream of this restore. The API deletes by name alone, so the check runs
  * immediately before the deletion.
  */
-async function deleteReplaced({ js, marks, journal }: Work, name: string): Promise<void> {
+async function deleteReplaced({ js, marks, journal }: ReplaceState, name: string): Promise<void> {
   const found = await findStream(js, name)
   if (!found) return
-  if (!marks.isBegun(found) && found.created !== journal.replaced[name]) throw madeAgain(name)
+  if (!marks.isBegun(found) && found.created !== journal.replaced[name]) throw streamRecreatedError(name)
   await js.ask(`STREAM.DELETE.${name}`)
 }
 
-function madeAgain(name: string): HoldfastError {
+function streamRecreatedError(name: string): HoldfastError {
   return new HoldfastError('STORE_CONFLICT', `Cannot replace ${name}: it is not the stream that was confirmed, but a newer one`, {
     object: name,
     next: `stop the program that creates ${name}, delete the stream if nobody needs it, and repeat the restore with the same confirmation`,
@@ -134,7 +138,7 @@ function madeAgain(name: string): HoldfastError {
 }
 
 /** Adds instructions for resuming to an error that occurred after the live stream was deleted. */
-function left({ manifest, confirm }: Work, name: string, error: unknown): unknown {
+function withResumeHint({ manifest, confirm }: ReplaceState, name: string, error: unknown): unknown {
   if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') return error
   const { code, message, object, details, retryable } = error
   return new HoldfastError(code, message, {
@@ -146,8 +150,8 @@ function left({ manifest, confirm }: Work, name: string, error: unknown): unknow
   })
 }
 
-async function requireEqual(
-  { js, manifest, filling: { context } }: Work,
+async function requireMatchesInventory(
+  { js, manifest, filling: { context } }: ReplaceState,
   name: string,
   record: ConsumersRecord,
   added: readonly string[],
@@ -165,21 +169,21 @@ async function requireEqual(
     where: 'live',
     growing,
   })
-  const red = assertions.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
-  if (red.length === 0) return
-  throw new HoldfastError('VERIFY_FAILED', `${name} differs from the manifest, and accepts no messages: ${red.join('; ')}`, {
+  const failures = assertions.filter(({ ok }) => !ok).map((one) => `${one.name}: expected ${one.expected}, found ${one.actual}`)
+  if (failures.length === 0) return
+  throw new HoldfastError('VERIFY_FAILED', `${name} differs from the manifest, and accepts no messages: ${failures.join('; ')}`, {
     object: name,
     retryable: true,
   })
 }
 
 /** Opens the stream to clients by restoring its subjects, sources and limits in one update. */
-async function open(work: Work, config: StreamConfig, record: ConsumersRecord): Promise<void> {
+async function activateStream(work: ReplaceState, config: StreamConfig, record: ConsumersRecord): Promise<void> {
   const { js, marks, notes, restored } = work
-  const { sources, notes: told } = continued(config, record.sources, restored, { itself: true })
-  const wanted = { ...config, ...(sources && { sources }), metadata: { ...config.metadata, [MARK]: marks.done } }
+  const { sources, notes: told } = withResumeSequences(config, record.sources, restored, { itself: true })
+  const wanted = { ...config, ...(sources && { sources }), metadata: { ...config.metadata, [RESTORE_MARKER_KEY]: marks.done } }
   const opened = await js.ask<StreamInfo>(`STREAM.UPDATE.${config.name}`, wanted)
-  const otherwise = changedIn(wanted, opened.config)
+  const changedFields = listChangedFields(wanted, opened.config)
   notes.push(...told)
-  if (otherwise.length > 0) notes.push(`the server changed ${otherwise.join(', ')} of ${config.name}`)
+  if (changedFields.length > 0) notes.push(`the server changed ${changedFields.join(', ')} of ${config.name}`)
 }

@@ -1,38 +1,42 @@
 /** Verifies restored NATS streams against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import { compareStream } from './compare.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { type JetStream, listStreams, streamInfo } from './jetstream.ts'
-import { streamsIn } from './records.ts'
-import { type Kept, keptFile } from './restore.ts'
+import { getStreamRecords } from './records.ts'
+import { type StreamRestoreDetails, restoreDetailsPath } from './restore.ts'
 import { startScratch, withScratch } from './server.ts'
 
-export interface VerifyOptions {
+export interface NatsVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
 export async function verify(
   config: NatsSourceConfig,
   context: DriverContext,
   manifest: Manifest,
-  target: Target,
-  { depth, assertions }: VerifyOptions,
-): Promise<Assertion[]> {
-  const started = await engineStarts(config, context, target)
+  target: RestoredInstance,
+  { depth, assertions }: NatsVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const started = await checkServerStarts(config, context, target)
   if (!started.ok) return [started]
   return withScratch(target.dir, context.signal, async (js) => {
-    const found = await contents(js, context, manifest, target, depth)
-    const own: Assertion[] = []
-    for (const assertion of assertions) own.push(await ask(js, context.signal, assertion))
+    const found = await checkStreams(js, context, manifest, target, depth)
+    const own: VerificationCheck[] = []
+    for (const assertion of assertions) own.push(await runUserCheck(js, context.signal, assertion))
     return [started, ...found, ...own]
   })
 }
 
-async function engineStarts(config: NatsSourceConfig, { signal }: DriverContext, { dir }: Target): Promise<Assertion> {
+async function checkServerStarts(
+  config: NatsSourceConfig,
+  { signal }: DriverContext,
+  { dir }: RestoredInstance,
+): Promise<VerificationCheck> {
   const expected = 'answers'
   try {
     await startScratch(config.programs.server, dir, signal)
@@ -44,17 +48,17 @@ async function engineStarts(config: NatsSourceConfig, { signal }: DriverContext,
 }
 
 /** Compares each restored stream and checks that no others exist. Skips streams that were not selected for the restore. */
-async function contents(
+async function checkStreams(
   js: JetStream,
   context: DriverContext,
   manifest: Manifest,
-  { dir }: Target,
+  { dir }: RestoredInstance,
   depth: 'restore' | 'full',
-): Promise<Assertion[]> {
-  const assertions: Assertion[] = []
+): Promise<VerificationCheck[]> {
+  const assertions: VerificationCheck[] = []
   const restored: string[] = []
-  for (const [name, { folder }] of Object.entries(streamsIn(manifest))) {
-    const kept = await keptOf(dir, folder)
+  for (const [name, { folder }] of Object.entries(getStreamRecords(manifest))) {
+    const kept = await readRestoreDetails(dir, folder)
     if (!kept) continue
     restored.push(name)
     context.onProgress({ phase: `compare ${name}` })
@@ -65,16 +69,16 @@ async function contents(
   return [...assertions, { name: 'no other streams', ok: others.length === 0, expected: none, actual: others.join(', ') || none }]
 }
 
-async function keptOf(dir: string, folder: string): Promise<Kept | undefined> {
-  const text = await readFile(keptFile(dir, folder), 'utf8').catch((error: NodeJS.ErrnoException) => {
+async function readRestoreDetails(dir: string, folder: string): Promise<StreamRestoreDetails | undefined> {
+  const text = await readFile(restoreDetailsPath(dir, folder), 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined
     throw error
   })
-  return text === undefined ? undefined : (JSON.parse(text) as Kept)
+  return text === undefined ? undefined : (JSON.parse(text) as StreamRestoreDetails)
 }
 
 /** Runs a user-defined check. An API error fails the check and is not thrown. */
-async function ask(js: JetStream, signal: AbortSignal, { name, ...question }: UserAssertion): Promise<Assertion> {
+async function runUserCheck(js: JetStream, signal: AbortSignal, { name, ...question }: UserDefinedCheck): Promise<VerificationCheck> {
   const {
     stream,
     subject = '>',
@@ -83,7 +87,7 @@ async function ask(js: JetStream, signal: AbortSignal, { name, ...question }: Us
   } = question as { stream: string; subject?: string; atLeast?: number; contains?: string }
   const expected = `${atLeast} messages or more${contains === undefined ? '' : `, the newest with ${JSON.stringify(contains)}`}`
   try {
-    const count = await countOf(js, stream, subject)
+    const count = await countMessages(js, stream, subject)
     if (contains === undefined || count === 0)
       return { name, ok: count >= atLeast && contains === undefined, expected, actual: `${count} messages` }
     const newest = await js.ask<{ message: { data?: string } }>(`STREAM.MSG.GET.${stream}`, { last_by_subj: subject })
@@ -96,7 +100,7 @@ async function ask(js: JetStream, signal: AbortSignal, { name, ...question }: Us
   }
 }
 
-async function countOf(js: JetStream, stream: string, subject: string): Promise<number> {
+async function countMessages(js: JetStream, stream: string, subject: string): Promise<number> {
   let count = 0
   let seen = 0
   for (;;) {

@@ -21,8 +21,8 @@ export function isOlder(version: string, than: string): boolean {
 }
 
 /** First version whose snapshots exclude later messages and support memory streams. */
-export const EXACT_SNAPSHOTS = '2.15'
+export const EXACT_SNAPSHOTS_VERSION = '2.15'
 /** First version in which a sourcing stream detects that its origin was recreated. */
-export const KNOWS_ORIGINS = '2.15'
+export const ORIGIN_DETECTION_VERSION = '2.15'
 /** Oldest supported version. It introduced stream metadata, which holds the restore marker. */
-export const OLDEST = '2.10'
+export const MIN_SERVER_VERSION = '2.10'

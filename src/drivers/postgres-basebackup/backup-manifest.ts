@@ -1,7 +1,7 @@
 /** Extracts PostgreSQL's `backup_manifest` from the tar stream of pg_basebackup and summarizes it. */
 import { HoldfastError } from '../../core/errors.ts'
 
-export interface TakenFacts {
+export interface BackupManifestSummary {
   files: number
   /** Total size of the files in the backup. For an incremental backup this is less than the size of the cluster. */
   bytes: number
@@ -10,13 +10,13 @@ export interface TakenFacts {
   lsnStop: string
 }
 
-interface Manifest {
+interface PgBackupManifest {
   Files: { Size: number }[]
   'WAL-Ranges': { Timeline: number; 'Start-LSN': string; 'End-LSN': string }[]
 }
 
-export function factsIn(text: string): TakenFacts {
-  const { Files: files, 'WAL-Ranges': ranges } = JSON.parse(text) as Manifest
+export function summarizeBackupManifest(text: string): BackupManifestSummary {
+  const { Files: files, 'WAL-Ranges': ranges } = JSON.parse(text) as PgBackupManifest
   // A backup of a standby has several ranges if the standby switched timelines during the backup. The newest range comes first.
   const [last, first] = [ranges[0], ranges.at(-1)]
   if (!last || !first) throw new HoldfastError('INTEGRITY', 'the backup manifest names no WAL', { object: 'WAL-Ranges' })

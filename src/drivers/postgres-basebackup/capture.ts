@@ -2,54 +2,59 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { physicalOmissions } from '../postgres-common/omissions.ts'
+import { listPhysicalOmissions } from '../postgres-common/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records.ts'
-import { parseLsn, segmentBefore, segmentName, segmentOf } from '../../core/wal.ts'
-import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
+import { parseLsn, segmentNumberBefore, segmentName, segmentNumberAt } from '../../core/wal.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../common/forgotten.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { formatConnection, parseConnection, withClient } from '../postgres-common/connect.ts'
-import { endSessions, runName } from '../postgres-logical/capture.ts'
-import { segmentsToMark } from '../postgres-physical/own-wal.ts'
-import { firstFreeXid, setMark, settleTimeline } from '../postgres-physical/set-mark.ts'
-import { switchAndAwait } from '../postgres-physical/switch-wal.ts'
+import { terminateNamedSessions, buildRunName } from '../postgres-logical/capture.ts'
+import { listSegmentsToRestorePoint } from '../postgres-physical/own-wal.ts'
+import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from '../postgres-physical/set-mark.ts'
+import { switchWalAndAwaitArchive } from '../postgres-physical/switch-wal.ts'
 import type { BasebackupConfig } from './config.ts'
-import type { ShippedLog } from './log.ts'
-import { type Taken, takeFiles } from './take.ts'
+import type { PushedWalArchive } from './log.ts'
+import { type PgBasebackupResult, backUpClusterFiles } from './take.ts'
 import { watchArchiver } from './watch-archiver.ts'
 
-export interface Capturing {
+export interface BasebackupSetup {
   source: string
   config: BasebackupConfig & { binDir: string }
   connection: string
-  log: ShippedLog
+  log: PushedWalArchive
 }
 
-export async function capture(on: Capturing, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
-  const { config, connection, log } = on
+export async function takeBasebackup(
+  setup: BasebackupSetup,
+  context: DriverContext,
+  request: BackupRequest,
+  sink: ArtifactSink,
+): Promise<BackupOutput> {
+  const { config, connection, log } = setup
   const { id, attempt } = request
-  await settleTimeline(connection)
-  const server = await describeServer(connection)
+  await checkpointAfterPromotion(connection)
+  const server = await readClusterDetails(connection)
   const root = config.scratchDir ?? tmpdir()
-  await removeForgotten(root, PREFIX)
+  await removeAbandonedDirs(root, SCRATCH_PREFIX)
   // All attempts use the same directory, so a retry removes the leftovers of a killed attempt.
-  const folder = join(root, `${PREFIX}${on.source}-${id}`)
+  const folder = join(root, `${SCRATCH_PREFIX}${setup.source}-${id}`)
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true, mode: 0o700 })
-  const done = markAsUsed(folder)
+  const releaseFolder = keepDirAlive(folder)
   try {
-    const fits = request.base?.consistency.systemId === server.systemId
-    const { base: _, ...alone } = request
-    const taken = await withSender(on, context, request, (named) =>
-      takeFiles({ ...config, connection: named, folder, sink, context }, fits ? request : alone),
+    const isBaseOfSameCluster = request.base?.consistency.systemId === server.systemId
+    const { base: _, ...requestWithoutBase } = request
+    const taken = await withWalSender(setup, context, request, (named) =>
+      backUpClusterFiles({ ...config, connection: named, folder, sink, context }, isBaseOfSameCluster ? request : requestWithoutBase),
     )
     context.onProgress({ phase: 'mark' })
-    const nextXid = await firstFreeXid(connection)
-    const mark = await setMark({ ...config, connection }, context, id, attempt > 1)
-    await switchAndAwait(log, connection, context)
-    const backup = await describeBackup(on, taken, { id, ...server })
-    const needed = [backup.walStart, ...segmentsToMark(backup.walStart, mark.lsn, server.segmentBytes)]
-    const wal = await storeLog(log, needed, { folder, sink, context })
+    const nextXid = await readNextXid(connection)
+    const mark = await createBackupRestorePoint({ ...config, connection }, context, id, attempt > 1)
+    await switchWalAndAwaitArchive(log, connection, context)
+    const backup = await describeBackup(setup, taken, { id, ...server })
+    const needed = [backup.walStart, ...listSegmentsToRestorePoint(backup.walStart, mark.lsn, server.segmentBytes)]
+    const wal = await storeWalSegments(log, needed, { folder, sink, context })
     return {
       artifacts: [...taken.files, taken.manifest, ...wal],
       consistency: {
@@ -65,16 +70,16 @@ export async function capture(on: Capturing, context: DriverContext, request: Ca
       sizeBytes: Math.max(server.bytes, taken.facts.bytes),
       storedBytes: [...taken.files.slice(-1), taken.manifest, ...wal].reduce((sum, { storedBytes }) => sum + storedBytes, 0),
       fileCount: taken.facts.files,
-      warnings: [...withoutIncremental(request, taken), ...taken.warnings, ...mark.warnings],
-      omissions: await physicalOmissions(connection, context.signal),
+      warnings: [...fullBackupFallbackWarnings(request, taken), ...taken.warnings, ...mark.warnings],
+      omissions: await listPhysicalOmissions(connection, context.signal),
     }
   } finally {
-    done()
+    releaseFolder()
     await rm(folder, { recursive: true, force: true })
   }
 }
 
-const PREFIX = 'holdfast-basebackup-'
+const SCRATCH_PREFIX = 'holdfast-basebackup-'
 
 /**
  * Runs `use` with a connection string that names this attempt, and terminates the WAL senders of earlier or failed attempts.
@@ -82,33 +87,33 @@ const PREFIX = 'holdfast-basebackup-'
  * A WAL sender that waits for a checkpoint or for the archiver does not notice that pg_basebackup has exited. It keeps occupying one of
  * `max_wal_senders`, which a standby may need.
  */
-async function withSender<T>(
-  on: Capturing,
+async function withWalSender<T>(
+  setup: BasebackupSetup,
   context: DriverContext,
-  { id, attempt }: CaptureRequest,
+  { id, attempt }: BackupRequest,
   use: (connection: string) => Promise<T>,
 ): Promise<T> {
-  const { source, config, connection } = on
-  const nameOf = (number: number) => `holdfast ${runName({ name: source, connection, config }, id)} ${number}`
+  const { source, config, connection } = setup
+  const nameOf = (number: number) => `holdfast ${buildRunName({ name: source, connection, config }, id)} ${number}`
   const earlier = Array.from({ length: attempt - 1 }, (_, index) => nameOf(index + 1))
-  await endSessions(connection, earlier)
+  await terminateNamedSessions(connection, earlier)
   const ended = new AbortController()
   const stalled = watchArchiver(connection, nameOf(attempt), { ...context, signal: ended.signal })
   try {
     return await use(formatConnection({ ...parseConnection(connection), application_name: nameOf(attempt) })).finally(() => ended.abort())
   } catch (error) {
     // Ignore a failure to terminate the session. If the server is unreachable, the original error is more informative.
-    await endSessions(connection, [nameOf(attempt)]).catch(() => {})
+    await terminateNamedSessions(connection, [nameOf(attempt)]).catch(() => {})
     throw (await stalled) ?? error
   }
 }
 
-function withoutIncremental({ kind }: CaptureRequest, { type, warnings }: Taken): string[] {
-  const told = kind !== 'incremental' || type === 'incremental' || warnings.length > 0
-  return told ? [] : ['a full backup was taken instead of incremental, because there was no backup to build on']
+function fullBackupFallbackWarnings({ kind }: BackupRequest, { type, warnings }: PgBasebackupResult): string[] {
+  const needsNoWarning = kind !== 'incremental' || type === 'incremental' || warnings.length > 0
+  return needsNoWarning ? [] : ['a full backup was taken instead of incremental, because there was no backup to build on']
 }
 
-interface Server {
+interface ClusterDetails {
   systemId: string
   segmentBytes: number
   bytes: number
@@ -116,7 +121,7 @@ interface Server {
   superuser: string | null
 }
 
-async function describeServer(connection: string): Promise<Server> {
+async function readClusterDetails(connection: string): Promise<ClusterDetails> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ system: string; segment: string; bytes: string; superuser: string | null }>(
       `select system_identifier::text as system, (select setting from pg_settings where name = 'wal_segment_size') as segment,
@@ -131,9 +136,9 @@ async function describeServer(connection: string): Promise<Server> {
 
 /** Builds `consistency.backup` of the manifest, in the shape that `getPhysicalBackup` reads. */
 async function describeBackup(
-  { config, connection }: Capturing,
-  { facts, type, manifest }: Taken,
-  { id, segmentBytes, superuser }: Pick<Server, 'segmentBytes' | 'superuser'> & { id: string },
+  { config, connection }: BasebackupSetup,
+  { facts, type, manifest }: PgBasebackupResult,
+  { id, segmentBytes, superuser }: Pick<ClusterDetails, 'segmentBytes' | 'superuser'> & { id: string },
 ) {
   const { timeline, lsnStart, lsnStop } = facts
   const wal = (number: number) => segmentName({ timeline, number }, segmentBytes)
@@ -141,11 +146,11 @@ async function describeBackup(
   return {
     label: id,
     type,
-    walStart: wal(segmentOf(parseLsn(lsnStart), segmentBytes)),
-    walStop: wal(segmentBefore(parseLsn(lsnStop), segmentBytes)),
+    walStart: wal(segmentNumberAt(parseLsn(lsnStart), segmentBytes)),
+    walStop: wal(segmentNumberBefore(parseLsn(lsnStop), segmentBytes)),
     lsnStop,
     // Rounded down to whole seconds, so the backup may have ended up to one second later.
-    stoppedAt: new Date(Math.floor((await now(connection)) / 1000) * 1000).toISOString(),
+    stoppedAt: new Date(Math.floor((await readServerTime(connection)) / 1000) * 1000).toISOString(),
     manifestDigest: manifest.blake3,
     segmentBytes,
     role: superuser ?? user ?? 'postgres',
@@ -154,20 +159,20 @@ async function describeBackup(
   }
 }
 
-const now = (connection: string): Promise<number> =>
+const readServerTime = (connection: string): Promise<number> =>
   withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ now: Date }>('select clock_timestamp() as now')
     return rows[0]?.now.getTime() ?? 0
   })
 
 /** Copies WAL segments from the archive into the recovery point, so that it can be restored even if the archive loses them. */
-async function storeLog(
-  log: ShippedLog,
-  wanted: readonly string[],
+async function storeWalSegments(
+  log: PushedWalArchive,
+  segments: readonly string[],
   { folder, sink, context }: { folder: string; sink: ArtifactSink; context: DriverContext },
 ): Promise<Artifact[]> {
   const stored: Artifact[] = []
-  for (const wal of wanted) {
+  for (const wal of segments) {
     context.onProgress({ phase: 'log', parts: stored.length })
     context.signal.throwIfAborted()
     const file = join(folder, wal)

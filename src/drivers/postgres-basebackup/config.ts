@@ -1,15 +1,15 @@
 /** Configuration schema of the postgres-basebackup driver. */
 import { z } from 'zod'
-import { schedulesOf } from '../../config/schema/every-source.ts'
+import { buildSchedulesSchema } from '../../config/schema/every-source.ts'
 import { duration, name } from '../../config/schema/values.ts'
-import { postgresSource } from '../postgres-common/config.ts'
-import { clusterPlace } from '../postgres-physical/config.ts'
+import { postgresSourceFields } from '../postgres-common/config.ts'
+import { clusterConfigFields } from '../postgres-physical/config.ts'
 
 /** Schema of a source with `driver: postgres-basebackup`. */
 export const basebackupSource = z.strictObject({
   driver: z.literal('postgres-basebackup'),
-  ...postgresSource,
-  schedules: schedulesOf('full', 'incremental', 'walSwitch'),
+  ...postgresSourceFields,
+  schedules: buildSchedulesSchema('full', 'incremental', 'walSwitch'),
   wal: z
     .strictObject({
       archive: name.describe('name of the archive in archives, which the server fills with archive_command and holdfast wal-push'),
@@ -24,6 +24,6 @@ export const basebackupSource = z.strictObject({
     .default(false)
     .describe('begin each backup with an immediate checkpoint: it starts sooner, but the server writes much at once'),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
-  ...clusterPlace,
+  ...clusterConfigFields,
 })
 export type BasebackupConfig = z.infer<typeof basebackupSource>

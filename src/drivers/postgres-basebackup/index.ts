@@ -4,43 +4,43 @@
  * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other artifacts.
  */
 import type { Manifest } from '../../core/records.ts'
-import { windowsOf } from '../../core/planning.ts'
-import { seconds } from '../../core/duration.ts'
-import { timelineOf } from '../../core/wal.ts'
-import type { ArtifactSource, DriverContext, DriverWiring, SourceDriver } from '../driver.ts'
+import { computePitrWindows } from '../../core/planning.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
+import { parseSegmentTimeline } from '../../core/wal.ts'
+import type { ArtifactSource, DriverContext, DriverDependencies, SourceDriver } from '../driver.ts'
 import { destroyInstance } from '../postgres-common/instance.ts'
-import { mark } from '../postgres-common/mark.ts'
-import { programsFor } from '../postgres-common/programs.ts'
-import { readyToDump } from '../postgres-logical/programs.ts'
-import { backupOf, baseOf } from '../postgres-physical/bases.ts'
-import { createLive } from '../postgres-physical/live.ts'
-import { placeOf } from '../postgres-physical/live-place.ts'
-import { restorePhysical, type Restoring } from '../postgres-physical/restore.ts'
-import { switchAndAwait } from '../postgres-physical/switch-wal.ts'
+import { markWalPosition } from '../postgres-common/mark.ts'
+import { findBinDir } from '../postgres-common/programs.ts'
+import { resolveDumpPrograms } from '../postgres-logical/programs.ts'
+import { getPhysicalBackup, pitrBaseFromManifest } from '../postgres-physical/bases.ts'
+import { createInPlaceRestore } from '../postgres-physical/live.ts'
+import { describeLiveCluster } from '../postgres-physical/live-place.ts'
+import { restorePhysical, type PhysicalRestoreSetup } from '../postgres-physical/restore.ts'
+import { switchWalAndAwaitArchive } from '../postgres-physical/switch-wal.ts'
 import { verifyPhysical } from '../postgres-physical/verify.ts'
-import { planIn } from '../postgres-physical/window.ts'
-import { capture } from './capture.ts'
+import { selectBaseAcrossSystems } from '../postgres-physical/window.ts'
+import { takeBasebackup } from './capture.ts'
 import type { BasebackupConfig } from './config.ts'
-import { emptyLog, openLog, type ShippedLog } from './log.ts'
-import { basesSince, factsOf, planLog } from './old-log.ts'
-import { liveEngine, pointEngine } from './point-engine.ts'
+import { emptyWalArchive, openWalArchive, type PushedWalArchive } from './log.ts'
+import { selectBasesSince, getArchiveDetails, planWalPruning } from './old-log.ts'
+import { createArchiveEngine, createRestoreEngine } from './point-engine.ts'
 import { preflight } from './preflight.ts'
 
-const QUIET: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
+const NO_PROGRESS_CONTEXT: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
 
-export async function createDriver(config: BasebackupConfig, wiring: DriverWiring): Promise<SourceDriver> {
+export async function createDriver(config: BasebackupConfig, wiring: DriverDependencies): Promise<SourceDriver> {
   const connection = await wiring.connection()
   const { binDir, osUser, wal } = config
-  const open = (name: string) => openLog(name, wiring.archive)
+  const open = (name: string) => openWalArchive(name, wiring.archive)
   const log = open(wal.archive)
-  const programsOf = async ({ versions }: Manifest) => binDir ?? programsFor({ version: versions['postgresql'], server: true })
+  const resolveBinDir = async ({ versions }: Manifest) => binDir ?? findBinDir({ version: versions['postgresql'], server: true })
 
-  async function restoring(manifest: Manifest, artifacts: ArtifactSource, needsArchive = true): Promise<Restoring> {
-    const { role = 'postgres', database = role } = backupOf(manifest)
-    const programs = await programsOf(manifest)
-    const { archive = wal.archive, segmentBytes } = factsOf(manifest)
-    const archived = needsArchive ? open(archive) : emptyLog(archive, segmentBytes)
-    const engine = pointEngine(archived, osUser, { manifest, artifacts, binDir: programs })
+  async function prepareRestore(manifest: Manifest, artifacts: ArtifactSource, needsArchive = true): Promise<PhysicalRestoreSetup> {
+    const { role = 'postgres', database = role } = getPhysicalBackup(manifest)
+    const programs = await resolveBinDir(manifest)
+    const { archive = wal.archive, segmentBytes } = getArchiveDetails(manifest)
+    const archived = needsArchive ? open(archive) : emptyWalArchive(archive, segmentBytes)
+    const engine = createRestoreEngine(archived, osUser, { manifest, artifacts, binDir: programs })
     return {
       engine: async () => engine,
       artifacts,
@@ -52,24 +52,29 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
   }
 
   const { dataDir, service } = config
-  const live = createLive({
-    place: placeOf(config, config.host ?? '', connection),
-    engine: liveEngine(log, osUser),
-    restoring,
+  const live = createInPlaceRestore({
+    place: describeLiveCluster(config, config.host ?? '', connection),
+    engine: createArchiveEngine(log, osUser),
+    restoring: prepareRestore,
     assertions: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
   })
 
   return {
     kind: 'postgres-basebackup',
     capabilities: { pointInTime: true, incremental: true, hostBound: false, parts: false, sharesObjects: true, choices: ['to'] },
-    mark: (_, label) => mark(connection, label),
+    mark: (_, label) => markWalPosition(connection, label),
     preflight: ({ signal }) => preflight(config, connection, signal),
     async capture(context, request, sink) {
-      return capture({ source: wiring.source, config: await readyToDump(config, connection), connection, log }, context, request, sink)
+      return takeBasebackup(
+        { source: wiring.source, config: await resolveDumpPrograms(config, connection), connection, log },
+        context,
+        request,
+        sink,
+      )
     },
     async restore(context, manifest, source, options) {
       const hasTarget = (options.to ?? options.choice?.to) !== undefined
-      return restorePhysical(await restoring(manifest, source, hasTarget), context, manifest, options)
+      return restorePhysical(await prepareRestore(manifest, source, hasTarget), context, manifest, options)
     },
     // A restore in place needs `service`. The recovering server gets its WAL from the worker, so it cannot be started by hand later.
     ...(dataDir !== undefined && service !== undefined && config.group === undefined
@@ -79,38 +84,38 @@ export async function createDriver(config: BasebackupConfig, wiring: DriverWirin
             'restore to a new instance; or set host, dataDir and service of the source, like service.stop: [systemctl, stop, postgresql@17-main]',
         }),
     async verify(context, manifest, target, verifying) {
-      return verifyPhysical({ binDir: await programsOf(manifest), osUser }, context, manifest, target, verifying)
+      return verifyPhysical({ binDir: await resolveBinDir(manifest), osUser }, context, manifest, target, verifying)
     },
     destroy: ({ dir }) => destroyInstance(dir),
-    switchWal: () => switchAndAwait(log, connection, QUIET),
-    window: () => windowOf(log),
+    switchWal: () => switchWalAndAwaitArchive(log, connection, NO_PROGRESS_CONTEXT),
+    window: () => readRecoverableWindows(log),
     async plan(target, manifests) {
       const systems = [wal.archive, ...wal.earlier].map(async (name) => ({
         archive: await open(name).archive(),
-        bases: manifests.filter((manifest) => factsOf(manifest).archive === name).map(baseOf),
+        bases: manifests.filter((manifest) => getArchiveDetails(manifest).archive === name).map(pitrBaseFromManifest),
       }))
-      const choice = planIn(await Promise.all(systems), target)
+      const choice = selectBaseAcrossSystems(await Promise.all(systems), target)
       return { ...choice, pointId: choice.label }
     },
-    planLog: (keeping) => planLog(config, keeping),
+    planLog: (keeping) => planWalPruning(config, keeping),
     async findBases({ window, points }) {
-      const sound = points.filter((point) => point.sound).map(({ manifest }) => manifest)
-      return basesSince(sound, Date.now() - seconds(window) * 1000).map(({ id }) => id)
+      const usable = points.filter((point) => point.sound).map(({ manifest }) => manifest)
+      return selectBasesSince(usable, Date.now() - parseDurationSeconds(window) * 1000).map(({ id }) => id)
     },
   }
 }
 
 /** Computes the recoverable windows from the backup history files that the server wrote to the WAL archive. */
-async function windowOf(log: ShippedLog) {
+async function readRecoverableWindows(log: PushedWalArchive) {
   const [archive, backups] = await Promise.all([log.archive(), log.backups()])
   const bases = backups.map(({ name, wal, lsn, at }) => ({
     label: name,
-    timeline: timelineOf(wal),
+    timeline: parseSegmentTimeline(wal),
     systemId: '',
     walStart: wal,
     walStop: wal,
     lsnStop: lsn(archive.segmentBytes),
     stoppedAt: at,
   }))
-  return windowsOf(archive, bases)
+  return computePitrWindows(archive, bases)
 }

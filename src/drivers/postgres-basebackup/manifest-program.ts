@@ -6,23 +6,23 @@
  */
 import { closeSync, openSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
-import { factsIn } from './backup-manifest.ts'
+import { summarizeBackupManifest } from './backup-manifest.ts'
 import { createTarReader } from './tar-reader.ts'
 
-const CHUNK = 256 * 1024
+const CHUNK_BYTES = 256 * 1024
 
 function main([file = '']: string[]): void {
-  const kept = openSync(file, 'wx', 0o600)
-  const reader = createTarReader('backup_manifest', (bytes) => writeAll(kept, bytes))
-  const buffer = Buffer.allocUnsafe(CHUNK)
+  const manifestFd = openSync(file, 'wx', 0o600)
+  const reader = createTarReader('backup_manifest', (bytes) => writeAll(manifestFd, bytes))
+  const buffer = Buffer.allocUnsafe(CHUNK_BYTES)
   for (let length = readSync(0, buffer); length > 0; length = readSync(0, buffer)) {
     reader.push(buffer.subarray(0, length))
     writeAll(1, buffer.subarray(0, length))
   }
-  closeSync(kept)
+  closeSync(manifestFd)
   // A missing manifest means that pg_basebackup exited early. It reports its own error.
   if (!reader.found()) return
-  writeFileSync(`${file}.partial`, JSON.stringify(factsIn(readFileSync(file, 'utf8'))))
+  writeFileSync(`${file}.partial`, JSON.stringify(summarizeBackupManifest(readFileSync(file, 'utf8'))))
   renameSync(`${file}.partial`, `${file}.json`)
 }
 

@@ -4,22 +4,22 @@ import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { ArtifactSource } from '../driver.ts'
-import { giveTo, makeFolder, postgresUser } from '../postgres-common/folder.ts'
-import { backupOf } from '../postgres-physical/bases.ts'
-import type { EngineRestore, RestoreEngine } from '../postgres-physical/engine.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/folder.ts'
+import { getPhysicalBackup } from '../postgres-physical/bases.ts'
+import type { EngineRestoreOptions, RestoreEngine } from '../postgres-physical/engine.ts'
 import { requireSpace } from '../postgres-physical/space.ts'
-import type { ShippedLog } from './log.ts'
-import { askingCommand, installAsking, serveWal } from './serve-wal.ts'
-import { filesOf } from './take.ts'
+import type { PushedWalArchive } from './log.ts'
+import { walRequestCommand, installWalRequestScript, serveWal } from './serve-wal.ts'
+import { listBackupArchives } from './take.ts'
 
-interface Point {
+interface StoredBackup {
   manifest: Manifest
   artifacts: ArtifactSource
   binDir: string
 }
 
 /** Returns the part of the restore engine that needs only the WAL archive and no recovery point. */
-export function liveEngine(log: ShippedLog, osUser: string | undefined) {
+export function createArchiveEngine(log: PushedWalArchive, osUser: string | undefined) {
   return {
     ...log,
     // pg_basebackup cannot write a cluster with tablespaces to stdout, so these backups never have any.
@@ -29,33 +29,37 @@ export function liveEngine(log: ShippedLog, osUser: string | undefined) {
   }
 }
 
-export function pointEngine(log: ShippedLog, osUser: string | undefined, point: Point): RestoreEngine {
+export function createRestoreEngine(log: PushedWalArchive, osUser: string | undefined, point: StoredBackup): RestoreEngine {
   return {
-    ...liveEngine(log, osUser),
-    manifestDigest: async () => backupOf(point.manifest).manifestDigest,
-    restoreCommand: ({ workDir }) => askingCommand(workDir),
+    ...createArchiveEngine(log, osUser),
+    manifestDigest: async () => getPhysicalBackup(point.manifest).manifestDigest,
+    restoreCommand: ({ workDir }) => walRequestCommand(workDir),
     async restore(options) {
-      await unpack(point, osUser, options)
-      await installAsking(options.workDir, osUser)
+      await unpackBackup(point, osUser, options)
+      await installWalRequestScript(options.workDir, osUser)
       const signal = join(options.dataDir, 'recovery.signal')
       await writeFile(signal, '')
-      const user = postgresUser(osUser)
-      if (user) await giveTo(user, signal)
+      const user = resolvePostgresUser(osUser)
+      if (user) await changeOwner(user, signal)
     },
   }
 }
 
-async function unpack({ manifest, artifacts, binDir }: Point, osUser: string | undefined, restore: EngineRestore): Promise<void> {
+async function unpackBackup(
+  { manifest, artifacts, binDir }: StoredBackup,
+  osUser: string | undefined,
+  restore: EngineRestoreOptions,
+): Promise<void> {
   const { dataDir, workDir, signal, onProgress } = restore
-  const user = postgresUser(osUser)
-  const archives = filesOf(manifest)
+  const user = resolvePostgresUser(osUser)
+  const archives = listBackupArchives(manifest)
   const folders = archives.map((_, index) => (archives.length === 1 ? dataDir : join(workDir, `backup-${index}`)))
   // The extracted backups and the combined result are on disk at the same time.
   if (archives.length > 1) await requireSpace(workDir, 2 * manifest.sizeBytes)
   for (const [index, archive] of archives.entries()) {
     const folder = folders[index] as string
     onProgress({ phase: `restore ${archive.part}`, parts: index })
-    await makeFolder(folder, osUser)
+    await makePostgresFolder(folder, osUser)
     await artifacts.feed(archive, { program: 'tar', args: ['-x', '-p', '-f', '-', '-C', folder], user, cwd: '/' })
   }
   if (archives.length === 1) return

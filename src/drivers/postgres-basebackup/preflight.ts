@@ -1,59 +1,62 @@
 /** Read-only checks of a cluster before a backup with pg_basebackup. */
-import { seconds } from '../../core/duration.ts'
-import type { Preflight } from '../driver.ts'
-import { collationFinding } from '../postgres-common/collations.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
+import type { PreflightResult } from '../driver.ts'
+import { checkCollations } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
-import { majorOf } from '../postgres-common/programs.ts'
-import { explainArchive, readArchiveHealth } from '../postgres-physical/archive-health.ts'
-import { checksumFinding, contentVersions, describeServer, rightsFindings } from '../postgres-physical/preflight.ts'
+import { checkClusterExtensions } from '../postgres-common/extensions.ts'
+import { parseMajorVersion } from '../postgres-common/programs.ts'
+import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/archive-health.ts'
+import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../postgres-physical/preflight.ts'
 import type { BasebackupConfig } from './config.ts'
 
-type Found = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
 /** First major version of PostgreSQL that supports incremental backups. */
-const INCREMENTAL = 17
+const FIRST_INCREMENTAL_VERSION = 17
 
-export async function preflight(config: BasebackupConfig, connection: string, signal: AbortSignal): Promise<Preflight> {
+export async function preflight(config: BasebackupConfig, connection: string, signal: AbortSignal): Promise<PreflightResult> {
   return withClient(connection, {}, async (client) => {
     const server = await describeServer(client)
     const command = `holdfast --config /etc/holdfast/holdfast.yaml wal-push ${config.wal.archive} "%p"`
     const rpo = config.objectives?.rpo
-    const archive = { command, program: 'wal-push', ...(rpo !== undefined && { rpoSeconds: seconds(rpo) }) }
+    const archive = { command, program: 'wal-push', ...(rpo !== undefined && { rpoSeconds: parseDurationSeconds(rpo) }) }
     return {
-      versions: { postgresql: server.version, ...(await contentVersions(client)) },
+      versions: { postgresql: server.version, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,
       findings: [
-        ...explainArchive(await readArchiveHealth(client), archive),
-        ...(await backupFindings(client, config, server.version)),
-        checksumFinding(server.checksums),
-        await collationFinding(client),
-        ...(await clusterExtensionFindings(client, { connection, binDir: config.binDir, version: server.version }, signal)),
-        ...(await rightsFindings(client, config.barrier)),
+        ...checkArchiveHealth(await readArchiveHealth(client), archive),
+        ...(await checkBasebackupSupport(client, config, server.version)),
+        checkDataChecksums(server.checksums),
+        await checkCollations(client),
+        ...(await checkClusterExtensions(client, { connection, binDir: config.binDir, version: server.version }, signal)),
+        ...(await checkFunctionPrivileges(client, config.barrier)),
       ],
     }
   })
 }
 
-async function backupFindings(client: Client, { schedules }: BasebackupConfig, version: string): Promise<Found[]> {
+async function checkBasebackupSupport(client: Client, { schedules }: BasebackupConfig, version: string): Promise<PreflightCheck[]> {
   const { rows } = await client.query<{ role: string; may: boolean; senders: number; tablespaces: string[]; summaries: string | null }>(
     `select current_user as role, (select rolsuper or rolreplication from pg_roles where rolname = current_user) as may,
       current_setting('max_wal_senders')::int as senders, current_setting('summarize_wal', true) as summaries,
       array(select spcname::text from pg_tablespace where pg_tablespace_location(oid) <> '') as tablespaces`,
   )
   const [{ role, may, senders, tablespaces, summaries }] = rows as [(typeof rows)[number]]
-  const wanted = schedules.incremental !== undefined
-  const incremental = majorOf(version) >= INCREMENTAL && summaries === 'on'
-  const why = majorOf(version) < INCREMENTAL ? `PostgreSQL ${majorOf(version)} cannot take them` : 'summarize_wal is off'
+  const isIncrementalScheduled = schedules.incremental !== undefined
+  const incremental = parseMajorVersion(version) >= FIRST_INCREMENTAL_VERSION && summaries === 'on'
+  const why =
+    parseMajorVersion(version) < FIRST_INCREMENTAL_VERSION
+      ? `PostgreSQL ${parseMajorVersion(version)} cannot take them`
+      : 'summarize_wal is off'
   return [
-    judged(
+    requiredCheck(
       'replication',
       may,
       `the role ${role} may ${may ? '' : 'not '}replicate, as pg_basebackup does`,
       `alter role ${role} replication`,
     ),
-    judged('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
-    judged(
+    requiredCheck('max_wal_senders', senders > 0, `max_wal_senders is ${senders}`, 'set max_wal_senders = 10 and restart'),
+    requiredCheck(
       'tablespaces',
       tablespaces.length === 0,
       tablespaces.length === 0
@@ -62,11 +65,11 @@ async function backupFindings(client: Client, { schedules }: BasebackupConfig, v
       'use the driver postgres-physical, which backs up tablespaces',
     ),
     {
-      ...judged(
+      ...requiredCheck(
         'incremental backups',
-        incremental || !wanted,
+        incremental || !isIncrementalScheduled,
         incremental ? 'incremental backups are possible' : `backups are always full, because ${why}`,
-        majorOf(version) < INCREMENTAL
+        parseMajorVersion(version) < FIRST_INCREMENTAL_VERSION
           ? 'leave schedules.incremental out'
           : 'alter system set summarize_wal = on; then select pg_reload_conf()',
       ),
@@ -76,7 +79,7 @@ async function backupFindings(client: Client, { schedules }: BasebackupConfig, v
   ]
 }
 
-const judged = (name: string, ok: boolean, detail: string, next: string): Found => ({
+const requiredCheck = (name: string, ok: boolean, detail: string, next: string): PreflightCheck => ({
   name,
   ok,
   detail,

@@ -7,18 +7,18 @@
 import { chmod, readdir, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { parseSegmentName, segmentName } from '../../core/wal.ts'
-import { giveTo, makeFolder, postgresUser } from '../postgres-common/folder.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/folder.ts'
 import type { WalArchive } from '../postgres-physical/engine.ts'
 
 const FOLDER = 'served-wal'
 const PROGRAM = 'ask-for-wal'
 /** Marker file that exists while a worker is answering requests. */
-const SERVED = 'served'
-const ASKED = '.asked'
+const SERVING_MARKER = 'served'
+const REQUEST_SUFFIX = '.asked'
 /** Number of delivered files to keep. A server reads its last segment again at the end of recovery. */
-const KEPT = 2
+const KEPT_FILES = 2
 
 /** The `restore_command` script. Exits with 1 if the archive does not have the file, and with 2 if no worker is answering. */
 const SCRIPT = `#!/bin/sh
@@ -26,9 +26,9 @@ const SCRIPT = `#!/bin/sh
 folder="$(dirname "$0")/${FOLDER}"
 file="$folder/$1"
 if [ ! -e "$file" ]; then
-  [ -e "$folder/${SERVED}" ] && : > "$file${ASKED}" || exit 2
-  while [ -e "$file${ASKED}" ]; do
-    [ -e "$folder/${SERVED}" ] || exit 2
+  [ -e "$folder/${SERVING_MARKER}" ] && : > "$file${REQUEST_SUFFIX}" || exit 2
+  while [ -e "$file${REQUEST_SUFFIX}" ]; do
+    [ -e "$folder/${SERVING_MARKER}" ] || exit 2
     sleep 0.02
   done
   [ -e "$file" ] || exit 1
@@ -36,18 +36,18 @@ fi
 exec cp "$file" "$2"
 `
 
-export async function installAsking(workDir: string, osUser: string | undefined): Promise<void> {
+export async function installWalRequestScript(workDir: string, osUser: string | undefined): Promise<void> {
   const program = join(workDir, PROGRAM)
   await writeFile(program, SCRIPT)
   await chmod(program, 0o755)
-  const user = postgresUser(osUser)
-  if (user) await giveTo(user, program)
-  await makeFolder(join(workDir, FOLDER), osUser)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, program)
+  await makePostgresFolder(join(workDir, FOLDER), osUser)
 }
 
-export const askingCommand = (workDir: string): string => `${shellWord(join(workDir, PROGRAM)).replaceAll('%', '%%')} %f "%p"`
+export const walRequestCommand = (workDir: string): string => `${quoteShellArg(join(workDir, PROGRAM)).replaceAll('%', '%%')} %f "%p"`
 
-export interface Serving {
+export interface ServeWalOptions {
   workDir: string
   osUser?: string | undefined
   signal: AbortSignal
@@ -56,15 +56,15 @@ export interface Serving {
 /** Answers WAL requests while `use` runs. The signal passed to `use` aborts if the archive cannot be read. */
 export async function serveWal<T>(
   archive: Pick<WalArchive, 'archiveGet'> & { segmentBytes(): Promise<number> },
-  { workDir, osUser, signal }: Serving,
+  { workDir, osUser, signal }: ServeWalOptions,
   use: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const folder = join(workDir, FOLDER)
   // The directory is missing if an earlier attempt already finished the restore in place. No WAL is needed then.
-  if (!(await isThere(folder))) return use(signal)
+  if (!(await exists(folder))) return use(signal)
   const [failed, ended] = [new AbortController(), new AbortController()]
-  await writeFile(join(folder, SERVED), '')
-  const answering = answerIn(folder, archive, osUser, AbortSignal.any([signal, ended.signal])).catch((error: unknown) =>
+  await writeFile(join(folder, SERVING_MARKER), '')
+  const answering = answerRequests(folder, archive, osUser, AbortSignal.any([signal, ended.signal])).catch((error: unknown) =>
     failed.abort(error),
   )
   try {
@@ -74,52 +74,52 @@ export async function serveWal<T>(
   } finally {
     ended.abort()
     await answering
-    await rm(join(folder, SERVED), { force: true })
+    await rm(join(folder, SERVING_MARKER), { force: true })
   }
 }
 
-async function answerIn(
+async function answerRequests(
   folder: string,
   archive: Parameters<typeof serveWal>[0],
   osUser: string | undefined,
   signal: AbortSignal,
 ): Promise<void> {
   const segmentBytes = await archive.segmentBytes()
-  const user = postgresUser(osUser)
-  const ahead = new Map<string, Promise<boolean>>()
-  const laid: string[] = []
+  const user = resolvePostgresUser(osUser)
+  const prefetched = new Map<string, Promise<boolean>>()
+  const delivered: string[] = []
   const fetch = async (name: string): Promise<boolean> => {
     const file = join(folder, `${name}.fetched`)
     if (!(await archive.archiveGet(name, file))) return false
-    if (user) await giveTo(user, file)
+    if (user) await changeOwner(user, file)
     return true
   }
   const answer = async (name: string): Promise<void> => {
-    const early = ahead.get(name)
-    ahead.delete(name)
+    const early = prefetched.get(name)
+    prefetched.delete(name)
     // If the prefetch found nothing, fetch again, because the file may have been archived since.
     if (!(await early) && !(await fetch(name))) return
     await rename(join(folder, `${name}.fetched`), join(folder, name))
-    laid.push(name)
-    if (laid.length > KEPT) await rm(join(folder, laid.shift() ?? ''), { force: true })
+    delivered.push(name)
+    if (delivered.length > KEPT_FILES) await rm(join(folder, delivered.shift() ?? ''), { force: true })
     const segment = parseSegmentName(name, segmentBytes)
     if (!segment) return
     const next = segmentName({ ...segment, number: segment.number + 1 }, segmentBytes)
     const coming = fetch(next)
     coming.catch(() => {})
-    ahead.set(next, coming)
+    prefetched.set(next, coming)
   }
   while (!signal.aborted) {
-    for (const asked of (await readdir(folder)).filter((name) => name.endsWith(ASKED))) {
-      await answer(asked.slice(0, -ASKED.length))
+    for (const asked of (await readdir(folder)).filter((name) => name.endsWith(REQUEST_SUFFIX))) {
+      await answer(asked.slice(0, -REQUEST_SUFFIX.length))
       await rm(join(folder, asked), { force: true })
     }
     await delay(10, undefined, { signal }).catch(() => {})
   }
-  await Promise.allSettled(ahead.values())
+  await Promise.allSettled(prefetched.values())
 }
 
-const isThere = (path: string): Promise<boolean> =>
+const exists = (path: string): Promise<boolean> =>
   stat(path).then(
     () => true,
     () => false,

@@ -1,7 +1,6 @@
-
-const BLOCK = 512
+const TAR_BLOCK_BYTES = 512
 /** Position of the size field in a tar header. The field holds octal digits, or a binary number for large files. */
-const SIZE = { at: 124, length: 12 }
+const TAR_SIZE_FIELD = { at: 124, length: 12 }
 
 export interface TarReader {
   push(bytes: Buffer): void
@@ -10,7 +9,7 @@ export interface TarReader {
 }
 
 /** Creates a streaming tar parser that passes the content of the member `memberName` to `onContent`. */
-export function createTarReader(wanted: string, onContent: (bytes: Buffer) => void): TarReader {
+export function createTarReader(memberName: string, onContent: (bytes: Buffer) => void): TarReader {
   let header = Buffer.alloc(0)
   /** Content bytes of the current member that are still to be read. Padding fills the rest of its last block. */
   let content = 0
@@ -18,11 +17,11 @@ export function createTarReader(wanted: string, onContent: (bytes: Buffer) => vo
   let isWanted = false
   let found = false
 
-  const begin = (): void => {
-    const name = textAt(header, 0, 100)
-    content = sizeIn(header)
-    padding = (BLOCK - (content % BLOCK)) % BLOCK
-    isWanted = name === wanted
+  const beginMember = (): void => {
+    const name = readHeaderText(header, 0, 100)
+    content = readMemberSize(header)
+    padding = (TAR_BLOCK_BYTES - (content % TAR_BLOCK_BYTES)) % TAR_BLOCK_BYTES
+    isWanted = name === memberName
     found ||= isWanted
     header = Buffer.alloc(0)
   }
@@ -41,25 +40,25 @@ export function createTarReader(wanted: string, onContent: (bytes: Buffer) => vo
           padding -= length
           at += length
         } else {
-          const length = Math.min(BLOCK - header.length, bytes.length - at)
+          const length = Math.min(TAR_BLOCK_BYTES - header.length, bytes.length - at)
           header = Buffer.concat([header, bytes.subarray(at, at + length)])
           at += length
-          if (header.length === BLOCK) begin()
+          if (header.length === TAR_BLOCK_BYTES) beginMember()
         }
       }
     },
   }
 }
 
-const textAt = (header: Buffer, at: number, length: number): string => {
+const readHeaderText = (header: Buffer, at: number, length: number): string => {
   const field = header.subarray(at, at + length)
   const end = field.indexOf(0)
   return field.toString('latin1', 0, end < 0 ? length : end)
 }
 
-function sizeIn(header: Buffer): number {
-  const field = header.subarray(SIZE.at, SIZE.at + SIZE.length)
+function readMemberSize(header: Buffer): number {
+  const field = header.subarray(TAR_SIZE_FIELD.at, TAR_SIZE_FIELD.at + TAR_SIZE_FIELD.length)
   // If the high bit is set, the field holds a binary number.
-  if (((field[0] ?? 0) & 0x80) !== 0) return Number(field.readBigUInt64BE(SIZE.length - 8))
-  return Number.parseInt(textAt(header, SIZE.at, SIZE.length).trim() || '0', 8)
+  if (((field[0] ?? 0) & 0x80) !== 0) return Number(field.readBigUInt64BE(TAR_SIZE_FIELD.length - 8))
+  return Number.parseInt(readHeaderText(header, TAR_SIZE_FIELD.at, TAR_SIZE_FIELD.length).trim() || '0', 8)
 }

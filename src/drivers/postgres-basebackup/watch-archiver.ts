@@ -2,8 +2,8 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { endSessions } from '../postgres-logical/capture.ts'
-import { ARCHIVE_MS } from '../postgres-physical/switch-wal.ts'
+import { terminateNamedSessions } from '../postgres-logical/capture.ts'
+import { ARCHIVE_TIMEOUT_MS } from '../postgres-physical/switch-wal.ts'
 import { asPolling } from '../../process/watchdog.ts'
 
 /**
@@ -22,22 +22,22 @@ export async function watchArchiver(
   let last: { archived: string; at: number } | undefined
   while (await delay(last ? 1_000 : 5_000, true, { signal }).catch(() => false)) {
     // A refused connection must not fail a running backup, so ignore the error and poll again.
-    const archived = await asPolling(() => archivedWhileWaiting(connection, sender)).catch(() => undefined)
+    const archived = await asPolling(() => readArchivedCountIfWaiting(connection, sender)).catch(() => undefined)
     if (archived === undefined || signal.aborted) continue
     if (archived !== last?.archived) last = { archived, at: performance.now() }
     onProgress({ phase: 'wait for the archive' })
-    if (performance.now() - last.at < ARCHIVE_MS) continue
-    const isEnded = await endSessions(connection, [sender]).then(
+    if (performance.now() - last.at < ARCHIVE_TIMEOUT_MS) continue
+    const isEnded = await terminateNamedSessions(connection, [sender]).then(
       () => true,
       () => false,
     )
-    if (isEnded) return stalled()
+    if (isEnded) return archiverStalledError()
   }
   return undefined
 }
 
 /** Returns the number of files that the server has archived, or undefined if the WAL sender is not waiting for the archiver. */
-async function archivedWhileWaiting(connection: string, sender: string): Promise<string | undefined> {
+async function readArchivedCountIfWaiting(connection: string, sender: string): Promise<string | undefined> {
   const { rows } = await withClient(connection, {}, (client) =>
     client.query<{ archived: string }>(
       `select archived_count::text as archived from pg_stat_archiver, pg_stat_activity
@@ -48,8 +48,8 @@ async function archivedWhileWaiting(connection: string, sender: string): Promise
   return rows[0]?.archived
 }
 
-const stalled = () =>
-  new HoldfastError('ARCHIVE_UNHEALTHY', `Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_MS / 1000} s`, {
+const archiverStalledError = () =>
+  new HoldfastError('ARCHIVE_UNHEALTHY', `Cannot finish the backup: PostgreSQL has archived no WAL for ${ARCHIVE_TIMEOUT_MS / 1000} s`, {
     object: 'archive_command',
     next: 'read the log of PostgreSQL for the output of archive_command; run holdfast doctor',
   })

@@ -1,5 +1,5 @@
 /** Preflight checks shared by the PostgreSQL drivers: collation versions, and extensions that are missing on the worker. */
-import type { Preflight } from '../driver.ts'
+import type { PreflightResult } from '../driver.ts'
 import type { Client } from './connect.ts'
 
 /**
@@ -9,7 +9,7 @@ import type { Client } from './connect.ts'
  * Covers the default collation of every database (recorded since PostgreSQL 15) and the collations that indexes of the current database
  * use.
  */
-export async function collationFinding(client: Client): Promise<Preflight['findings'][number]> {
+export async function checkCollations(client: Client): Promise<PreflightResult['findings'][number]> {
   const noted = await client.query(`select from pg_attribute where attrelid = 'pg_database'::regclass and attname = 'datcollversion'`)
   const databases = `select format('database %I', datname), 'collation version', datcollversion, pg_database_collation_actual_version(oid)
     from pg_database where datallowconn union all`
@@ -31,7 +31,7 @@ export async function collationFinding(client: Client): Promise<Preflight['findi
 }
 
 /** Runs `checkCollations` on a restored instance, which may be on a different machine than the source. Returns a failure as a warning. */
-export async function collationWarnings(client: Client): Promise<string[]> {
-  const { ok, detail, next } = await collationFinding(client)
+export async function listCollationWarnings(client: Client): Promise<string[]> {
+  const { ok, detail, next } = await checkCollations(client)
   return ok ? [] : [`${detail}. To mend it, ${next}`]
 }

@@ -3,11 +3,11 @@ import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
-import { beginSession, startOptions } from './session.ts'
-import { describeConnection, parseConnection, type ConnectionWords } from './words.ts'
+import { beginSession, startupOptions } from './session.ts'
+import { describeConnection, parseConnection, type ConnectionParams } from './words.ts'
 import { sessionName, setSessionQuery } from './watch-sessions.ts'
 
-export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionWords } from './words.ts'
+export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './words.ts'
 
 /** A node-postgres client. Open it with `connect` or `withClient`. */
 export type Client = pg.Client
@@ -34,17 +34,17 @@ export interface ConnectOptions {
  * @throws SOURCE_UNFIT if the connection goes through a pooler such as PgBouncer.
  */
 export async function connect(connection: string, options: ConnectOptions = {}): Promise<Client> {
-  const words = parseConnection(connection)
-  const place = describeConnection(connection)
-  const modes = await encryptions(words)
+  const params = parseConnection(connection)
+  const server = describeConnection(connection)
+  const modes = await listTlsOptions(params)
   for (const [index, ssl] of modes.entries()) {
-    const config = { ...(await clientOptions(words, options)), application_name: sessionName(connection, options) }
+    const config = { ...(await buildClientConfig(params, options)), application_name: sessionName(connection, options) }
     const client = new pg.Client({ ...config, ssl })
     client.on('error', () => {})
     const stop = () => client.connection.stream.destroy()
     options.signal?.addEventListener('abort', stop, { once: true })
     client.on('end', () => options.signal?.removeEventListener('abort', stop))
-    watchClient(client, place)
+    watchClient(client, server)
     try {
       options.signal?.throwIfAborted()
       await client.connect()
@@ -55,21 +55,21 @@ export async function connect(connection: string, options: ConnectOptions = {}):
       stop()
       // With `sslmode=prefer`, fall back to an unencrypted connection only if the server reports that it has no TLS.
       if (index + 1 < modes.length && /does not support SSL/.test(messageOf(error))) continue
-      throw unreachable(place, error)
+      throw connectionError(server, error)
     }
   }
-  throw unreachable(place, new Error('no way to connect'))
+  throw connectionError(server, new Error('no way to connect'))
 }
 
 /** Reports each answered query to the watchdog as progress. After a stall the socket is closed, which rejects pending queries. */
-function watchClient(client: Client, place: string): void {
+function watchClient(client: Client, server: string): void {
   const watchdog = currentWatchdog()
   if (!watchdog) return
   client.once('end', watchdog.watch({ stop: () => void client.connection.stream.destroy() }))
   const query = client.query.bind(client) as (...args: unknown[]) => unknown
   client.query = ((...args: unknown[]) => {
     const result = query(...args)
-    return result instanceof Promise ? watchRequest({ label: `a query on ${place}` }, result) : result
+    return result instanceof Promise ? watchRequest({ label: `a query on ${server}` }, result) : result
   }) as Client['query']
 }
 
@@ -83,47 +83,48 @@ export async function withClient<T>(connection: string, options: ConnectOptions,
   }
 }
 
-const GOODBYE_MS = 2_000
+const CLOSE_TIMEOUT_MS = 2_000
 
 /** Closes the session gracefully, or destroys the socket if the server does not respond within two seconds. Never throws. */
 export async function closeSession(client: Client): Promise<void> {
-  const leave = setTimeout(() => client.connection.stream.destroy(), GOODBYE_MS)
+  const timer = setTimeout(() => client.connection.stream.destroy(), CLOSE_TIMEOUT_MS)
   await client.end().catch(() => {})
-  clearTimeout(leave)
+  clearTimeout(timer)
 }
 
-async function clientOptions(
-  words: ConnectionWords,
+async function buildClientConfig(
+  params: ConnectionParams,
   options: ConnectOptions,
 ): Promise<pg.ClientConfig & { connectionTimeoutMillis: number }> {
-  const seconds = Number(words['connect_timeout'] ?? '15')
-  const password = words['password'] ?? (words['passfile'] ? await fromPassFile(words['passfile'], words, options.database) : undefined)
+  const seconds = Number(params['connect_timeout'] ?? '15')
+  const password =
+    params['password'] ?? (params['passfile'] ? await readPasswordFile(params['passfile'], params, options.database) : undefined)
   return {
     connectionTimeoutMillis: options.timeoutMs ?? (seconds > 0 ? seconds * 1000 : 15_000),
     keepAlive: true,
-    ...(words['host'] || words['hostaddr'] ? { host: words['hostaddr'] ?? words['host'] } : {}),
-    ...(words['port'] ? { port: Number(words['port']) } : {}),
-    ...(words['user'] ? { user: words['user'] } : {}),
+    ...(params['host'] || params['hostaddr'] ? { host: params['hostaddr'] ?? params['host'] } : {}),
+    ...(params['port'] ? { port: Number(params['port']) } : {}),
+    ...(params['user'] ? { user: params['user'] } : {}),
     ...(password === undefined ? {} : { password }),
-    ...((options.database ?? words['dbname']) ? { database: options.database ?? words['dbname'] } : {}),
-    options: startOptions(words),
+    ...((options.database ?? params['dbname']) ? { database: options.database ?? params['dbname'] } : {}),
+    options: startupOptions(params),
   }
 }
 
-type Encryption = Exclude<pg.ClientConfig['ssl'], undefined>
+type TlsOptions = Exclude<pg.ClientConfig['ssl'], undefined>
 
 /** Translates libpq's `sslmode` into the TLS options to try, in order. Unix sockets are never encrypted. */
-async function encryptions(words: ConnectionWords): Promise<Encryption[]> {
-  const mode = words['sslmode'] ?? process.env['PGSSLMODE'] ?? 'prefer'
-  const host = words['hostaddr'] ?? words['host'] ?? process.env['PGHOST'] ?? 'localhost'
+async function listTlsOptions(params: ConnectionParams): Promise<TlsOptions[]> {
+  const mode = params['sslmode'] ?? process.env['PGSSLMODE'] ?? 'prefer'
+  const host = params['hostaddr'] ?? params['host'] ?? process.env['PGHOST'] ?? 'localhost'
   if (mode === 'disable' || mode === 'allow' || host.startsWith('/')) return [false]
-  const file = async (word: string) => (words[word] ? await readFile(words[word], 'utf8') : undefined)
+  const file = async (word: string) => (params[word] ? await readFile(params[word], 'utf8') : undefined)
   const [ca, cert, key] = await Promise.all([file('sslrootcert'), file('sslcert'), file('sslkey')])
   const base = {
     ...(ca ? { ca } : {}),
     ...(cert ? { cert } : {}),
     ...(key ? { key } : {}),
-    ...(words['hostaddr'] && words['host'] ? { servername: words['host'] } : {}),
+    ...(params['hostaddr'] && params['host'] ? { servername: params['host'] } : {}),
   }
   const named = { ...base, rejectUnauthorized: true }
   const signed = { ...named, checkServerIdentity: () => undefined }
@@ -134,12 +135,12 @@ async function encryptions(words: ConnectionWords): Promise<Encryption[]> {
 }
 
 /** Returns the password from the first matching line of a libpq password file. */
-async function fromPassFile(path: string, words: ConnectionWords, database: string | undefined): Promise<string | undefined> {
+async function readPasswordFile(path: string, params: ConnectionParams, database: string | undefined): Promise<string | undefined> {
   const wanted = [
-    words['host'] ?? 'localhost',
-    words['port'] ?? '5432',
-    database ?? words['dbname'] ?? words['user'] ?? '',
-    words['user'] ?? '',
+    params['host'] ?? 'localhost',
+    params['port'] ?? '5432',
+    database ?? params['dbname'] ?? params['user'] ?? '',
+    params['user'] ?? '',
   ]
   for (const line of (await readFile(path, 'utf8')).split('\n')) {
     const fields = [...line.matchAll(/((?:[^:\\]|\\.)*)(?::|$)/g)].map((found) => (found[1] ?? '').replace(/\\(.)/g, '$1'))
@@ -148,15 +149,15 @@ async function fromPassFile(path: string, words: ConnectionWords, database: stri
   return undefined
 }
 
-function unreachable(place: string, cause: unknown): HoldfastError {
-  if (OF_A_POOLER.test(messageOf(cause))) return pooled(place, cause)
+function connectionError(server: string, cause: unknown): HoldfastError {
+  if (POOLER_MESSAGE.test(messageOf(cause))) return poolerError(server, cause)
   const noPassword = /client password must be a string/.test(messageOf(cause))
   const code = noPassword ? '28P01' : ((cause as { code?: string }).code ?? '')
   const why = noPassword ? 'the server needs a password, and the connection has none' : messageOf(cause) || code
   // SQLSTATE class 28 is an authorization failure and 3D000 is an unknown database. A retry fixes neither.
   const final = code.startsWith('28') || code === '3D000'
-  return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${place}: ${why}`, {
-    object: place,
+  return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${server}: ${why}`, {
+    object: server,
     cause,
     retryable: !final,
     details: code ? { sqlstate: code } : {},
@@ -167,15 +168,15 @@ function unreachable(place: string, cause: unknown): HoldfastError {
 }
 
 /** PgBouncer reports `unsupported startup parameter: options`. If it is configured to ignore the parameter, `beginSession` detects that. */
-const OF_A_POOLER = /\boptions\b/
+const POOLER_MESSAGE = /\boptions\b/
 
 /**
  * Poolers are rejected because no workaround is safe. Session settings may leak to the application that gets the same server connection
  * next, and with Holdfast's search path that application would not find its tables.
  */
-function pooled(place: string, cause: unknown): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', `${place} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
-    object: place,
+function poolerError(server: string, cause: unknown): HoldfastError {
+  return new HoldfastError('SOURCE_UNFIT', `${server} is reached through a connection pooler such as PgBouncer: ${messageOf(cause)}`, {
+    object: server,
     cause,
     next: 'connect to PostgreSQL itself: set host and port of the connection to those of the server',
   })

@@ -1,13 +1,13 @@
 import { mkdir } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { makeOwnFolder } from '../common/own-folder.ts'
+import { createMarkedDir } from '../common/own-folder.ts'
 
 /**
  * Returns the OS user to run PostgreSQL programs as. PostgreSQL refuses to run as root, so a root worker uses `osUser` (default
  * `postgres`). Any other worker cannot switch users and gets undefined.
  */
-export function postgresUser(osUser: string | undefined): string | undefined {
+export function resolvePostgresUser(osUser: string | undefined): string | undefined {
   return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
 }
 
@@ -17,8 +17,8 @@ export function postgresUser(osUser: string | undefined): string | undefined {
  * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
  */
 export async function makeScratchFolder(dir: string, osUser?: string): Promise<void> {
-  const user = postgresUser(osUser)
-  await makeOwnFolder(dir, user)
+  const user = resolvePostgresUser(osUser)
+  await createMarkedDir(dir, user)
   if (!user) return
   const reached = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
   if (reached.exitCode !== 0) {
@@ -30,13 +30,13 @@ export async function makeScratchFolder(dir: string, osUser?: string): Promise<v
 }
 
 /** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */
-export async function makeFolder(path: string, osUser?: string): Promise<void> {
+export async function makePostgresFolder(path: string, osUser?: string): Promise<void> {
   await mkdir(path, { recursive: true, mode: 0o700 })
-  const user = postgresUser(osUser)
-  if (user) await giveTo(user, path)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, path)
 }
 
 /** Changes the owner of `path`, without recursing or following symbolic links. Requires root. */
-export async function giveTo(user: string, path: string): Promise<void> {
+export async function changeOwner(user: string, path: string): Promise<void> {
   await run({ program: 'chown', args: ['--no-dereference', user, path] })
 }

@@ -9,17 +9,17 @@ import { dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import { removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
 import { linkShortPath, shortPath } from '../common/short-path.ts'
 import { createUsageProbe } from '../../process/usage.ts'
 import { currentWatchdog } from '../../process/watchdog.ts'
-import { giveTo, makeFolder, postgresUser } from './folder.ts'
-import { preloadOf } from './preload.ts'
-import { majorOf, versionOfFiles } from './programs.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from './folder.ts'
+import { readPreloadLibraries } from './preload.ts'
+import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../../process/in-folder.ts'
 import { ifMissing } from '../../storage/missing.ts'
 
-export { makeFolder, makeScratchFolder, postgresUser } from './folder.ts'
+export { makePostgresFolder, makeScratchFolder, resolvePostgresUser } from './folder.ts'
 
 export interface InstanceOptions {
   dataDir: string
@@ -36,7 +36,7 @@ export interface InstanceOptions {
   signal?: AbortSignal
 }
 
-export interface Instance {
+export interface PostgresInstance {
   pid: number
   port: number
   socketDir: string
@@ -44,14 +44,14 @@ export interface Instance {
 }
 
 /** The contents of `postmaster.pid` for a running instance. */
-export interface Running {
+export interface RunningPostmaster {
   pid: number
   port: number
   socketDir: string
   status: string
 }
 
-const QUARANTINE = {
+const ISOLATION_SETTINGS = {
   listen_addresses: '',
   port: '5432',
   ssl: 'off',
@@ -74,7 +74,7 @@ const QUARANTINE = {
 } as const
 
 /** Returns the socket directory of the instance in scratch folder `dir`, for use as a connection's `host`. */
-export const socketDirOf = (dir: string): string => join(shortPath(dir), 'socket')
+export const scratchSocketDir = (dir: string): string => join(shortPath(dir), 'socket')
 
 /**
  * Starts the instance unless it is already running. A new start resolves once the server accepts connections (read-only ones during
@@ -82,23 +82,23 @@ export const socketDirOf = (dir: string): string => join(shortPath(dir), 'socket
  *
  * @throws PROCESS_FAILED if the server does not start. The message contains the last error from its log.
  */
-export async function startInstance(options: InstanceOptions): Promise<Instance> {
-  const { dataDir, socketDir = socketDirOf(dirname(dataDir)) } = options
+export async function startInstance(options: InstanceOptions): Promise<PostgresInstance> {
+  const { dataDir, socketDir = scratchSocketDir(dirname(dataDir)) } = options
   const logFile = options.logFile ?? `${dataDir}.log`
-  const socket = join(socketDir, `.s.PGSQL.${QUARANTINE.port}`)
+  const socket = join(socketDir, `.s.PGSQL.${ISOLATION_SETTINGS.port}`)
   if (!options.socketDir) await linkShortPath(dirname(dataDir))
-  const running = await runningInstance(dataDir)
+  const running = await findRunningInstance(dataDir)
   if (running) return { pid: running.pid, port: running.port, socketDir: running.socketDir, logFile }
 
-  await clearDead(dataDir, socket)
-  await makeFolder(socketDir, options.osUser)
-  const files = await writeFiles(dataDir, options.osUser)
-  const own = { shared_preload_libraries: await preloadOf(dataDir), unix_socket_directories: socketDir }
-  const version = await versionOfFiles(dataDir)
-  const newer = version !== undefined && majorOf(version) >= 15 ? { archive_library: '' } : {}
-  const settings = { ...QUARANTINE, ...newer, ...files, ...options.settings, ...own }
-  const words = Object.entries(settings)
-    .map(([name, value]) => `-c ${shellQuoted(`${name}=${value}`)}`)
+  await cleanUpAfterCrash(dataDir, socket)
+  await makePostgresFolder(socketDir, options.osUser)
+  const files = await writeConfigFiles(dataDir, options.osUser)
+  const own = { shared_preload_libraries: await readPreloadLibraries(dataDir), unix_socket_directories: socketDir }
+  const version = await readDataDirVersion(dataDir)
+  const newer = version !== undefined && parseMajorVersion(version) >= 15 ? { archive_library: '' } : {}
+  const settings = { ...ISOLATION_SETTINGS, ...newer, ...files, ...options.settings, ...own }
+  const serverOptions = Object.entries(settings)
+    .map(([name, value]) => `-c ${quoteForShell(`${name}=${value}`)}`)
     .join(' ')
   const seconds = Math.ceil((options.timeoutMs ?? 120_000) / 1000)
   watchInstance(dataDir)
@@ -106,17 +106,17 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
     await run(
       {
         program: join(options.binDir, 'pg_ctl'),
-        user: postgresUser(options.osUser),
+        user: resolvePostgresUser(options.osUser),
         cwd: dataDir,
-        args: ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', words],
+        args: ['start', '-D', dataDir, '-l', logFile, '-w', '-t', String(seconds), '-s', '-o', serverOptions],
       },
       { timeoutMs: seconds * 1000 + 15_000, mustProgress: true, ...(options.signal ? { signal: options.signal } : {}) },
     )
   } catch (error) {
-    throw await startFailure(dataDir, logFile, error)
+    throw await startError(dataDir, logFile, error)
   }
-  const started = await runningInstance(dataDir)
-  if (!started) throw await startFailure(dataDir, logFile, new Error('it stopped right after its start'))
+  const started = await findRunningInstance(dataDir)
+  if (!started) throw await startError(dataDir, logFile, new Error('it stopped right after its start'))
   return { pid: started.pid, port: started.port, socketDir, logFile }
 }
 
@@ -127,7 +127,7 @@ export async function startInstance(options: InstanceOptions): Promise<Instance>
 function watchInstance(dataDir: string): void {
   const isBusy = createUsageProbe('server')
   const isWorking = async () => {
-    const running = await runningInstance(dataDir)
+    const running = await findRunningInstance(dataDir)
     return running !== undefined && isBusy(running.pid)
   }
   currentWatchdog()?.watch({ isWorking, stop: () => stopPostmaster(dataDir, 5_000) }, dataDir)
@@ -146,22 +146,22 @@ export async function stopInstance(options: { dataDir: string; graceMs?: number 
  * folder.
  */
 export async function destroyInstance(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+  await requireMarkedDir(dir)
   for (const entry of await readdir(dir).catch(ifMissing<string[]>([]))) {
     const dataDir = join(dir, entry)
     const present = await access(join(dataDir, 'PG_VERSION')).then(() => true, ifMissing(false))
     if (present) await stopPostmaster(dataDir, 20_000)
   }
   await stopProcessesIn(dir)
-  await removeOwnFolder(dir)
+  await removeMarkedDir(dir)
 }
 
 /**
  * Returns the running postmaster of a data directory, or undefined. A pid file can be stale, so the process must also have its working
  * directory in `dataDir`.
  */
-export async function runningInstance(dataDir: string): Promise<Running | undefined> {
-  const lines = await pidFile(dataDir)
+export async function findRunningInstance(dataDir: string): Promise<RunningPostmaster | undefined> {
+  const lines = await readPidFile(dataDir)
   const pid = Number(lines?.[0])
   if (!lines || !Number.isInteger(pid) || pid <= 0) return undefined
   const alive = (await processesIn(dataDir)).some((process) => process.pid === pid)
@@ -169,17 +169,17 @@ export async function runningInstance(dataDir: string): Promise<Running | undefi
 }
 
 /** Returns the last lines of a log file, or an empty string if it cannot be read. */
-export async function logTail(logFile: string, lines = 12): Promise<string> {
+export async function readLogTail(logFile: string, lines = 12): Promise<string> {
   const text = await readFile(logFile, 'utf8').catch(() => '')
   return text.trimEnd().split('\n').slice(-lines).join('\n')
 }
 
 async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
-  const memory = sharedMemory(await pidFile(dataDir))
-  const running = await runningInstance(dataDir)
+  const memory = parseSharedMemoryId(await readPidFile(dataDir))
+  const running = await findRunningInstance(dataDir)
   if (running) {
     const postmaster: FolderProcess = { pid: running.pid, cwd: dataDir, name: 'postgres' }
-    const gone = async () => (await runningInstance(dataDir)) === undefined
+    const gone = async () => (await findRunningInstance(dataDir)) === undefined
     for (const [signal, timeoutMs] of [
       ['SIGINT', graceMs],
       ['SIGQUIT', 10_000],
@@ -198,22 +198,22 @@ async function stopPostmaster(dataDir: string, graceMs: number): Promise<void> {
  * Removes the leftovers of a killed server that would block the next start: backends, shared memory, the socket and the pid file. The pid
  * may belong to a zombie process, which PostgreSQL would consider alive.
  */
-async function clearDead(dataDir: string, socket: string): Promise<void> {
-  const lines = await pidFile(dataDir)
+async function cleanUpAfterCrash(dataDir: string, socket: string): Promise<void> {
+  const lines = await readPidFile(dataDir)
   if (!lines) return
   await stopProcessesIn(dataDir)
-  const memory = sharedMemory(lines)
+  const memory = parseSharedMemoryId(lines)
   if (memory) await removeSharedMemory(memory)
   for (const path of [join(dataDir, 'postmaster.pid'), `${socket}.lock`, socket]) await rm(path, { force: true })
 }
 
-async function pidFile(dataDir: string): Promise<string[] | undefined> {
+async function readPidFile(dataDir: string): Promise<string[] | undefined> {
   const text = await readFile(join(dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(undefined))
   return text?.split('\n')
 }
 
 /** Line 7 of the pid file has the key and id of the System V shared memory segment, which a killed postmaster leaves behind. */
-function sharedMemory(lines: string[] | undefined): { key: string; id: string } | undefined {
+function parseSharedMemoryId(lines: string[] | undefined): { key: string; id: string } | undefined {
   const found = /^\s*(\d+)\s+(\d+)/.exec(lines?.[6] ?? '')
   return found ? { key: found[1] as string, id: found[2] as string } : undefined
 }
@@ -232,7 +232,7 @@ async function removeSharedMemory(memory: { key: string; id: string }): Promise<
  * Writes minimal configuration files, because the source's files refer to paths, certificates and access rules that must not apply to a
  * scratch instance. Returns their paths by setting name.
  */
-async function writeFiles(dataDir: string, osUser: string | undefined): Promise<Record<string, string>> {
+async function writeConfigFiles(dataDir: string, osUser: string | undefined): Promise<Record<string, string>> {
   const files = {
     config_file: ['holdfast.conf', '# settings are on the command line\n'],
     hba_file: ['holdfast_hba.conf', '# the socket folder is private to the user\nlocal all all trust\n'],
@@ -242,16 +242,16 @@ async function writeFiles(dataDir: string, osUser: string | undefined): Promise<
   for (const [setting, [name, text]] of Object.entries(files)) {
     const path = join(dataDir, name)
     await writeFile(path, text)
-    const user = postgresUser(osUser)
-    if (user) await giveTo(user, path)
+    const user = resolvePostgresUser(osUser)
+    if (user) await changeOwner(user, path)
     paths[setting] = path
   }
   return paths
 }
 
-async function startFailure(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
+async function startError(dataDir: string, logFile: string, cause: unknown): Promise<Error> {
   if (cause instanceof HoldfastError && ['CANCELLED', 'TOOL_MISSING'].includes(cause.code)) return cause
-  const log = await logTail(logFile)
+  const log = await readLogTail(logFile)
   const why =
     log
       .split('\n')
@@ -265,6 +265,6 @@ async function startFailure(dataDir: string, logFile: string, cause: unknown): P
   })
 }
 
-function shellQuoted(word: string): string {
+function quoteForShell(word: string): string {
   return `'${word.replace(/'/g, `'\\''`)}'`
 }

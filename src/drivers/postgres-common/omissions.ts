@@ -1,9 +1,9 @@
-import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
+import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
 import { type Client, withClient } from './connect.ts'
-import { type Selection, selected } from './relations.ts'
+import { type TableSelection, selectionCondition } from './relations.ts'
 
-async function tableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
+async function listTableNames(client: Client, condition: string, values: string[] = []): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     `select format('%I.%I', n.nspname, c.relname) as name
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
@@ -19,15 +19,20 @@ const UNLOGGED = `c.relkind = 'r' and c.relpersistence = 'u'`
  * Records the tables whose rows pg_dump skips: tables outside the selection, foreign tables and, on a standby, unlogged tables. Reads only
  * catalogs and locks no tables.
  */
-export async function recordUndumpedTables(omissions: Omissions, client: Client, selection: Selection, isReplica: boolean): Promise<void> {
+export async function recordUndumpedTables(
+  omissions: OmissionCollector,
+  client: Client,
+  selection: TableSelection,
+  isReplica: boolean,
+): Promise<void> {
   const values: string[] = []
-  const isSelected = `(${selected(selection, values)}) is true`
+  const isSelected = `(${selectionCondition(selection, values)}) is true`
   const settings = (['schemas', 'tables', 'excludeTables'] as const).filter((setting) => selection[setting]?.length)
   if (settings.length > 0)
-    omissions.add(excludedBy(settings.join(' or ')), await tableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
+    omissions.add(excludedBy(settings.join(' or ')), await listTableNames(client, `c.relkind in ('r', 'm') and not ${isSelected}`, values))
   omissions.add(
     { cause: 'unsupported', reason: 'rows of foreign tables are stored outside the database' },
-    await tableNames(client, `c.relkind = 'f' and ${isSelected}`, values),
+    await listTableNames(client, `c.relkind = 'f' and ${isSelected}`, values),
   )
   if (isReplica)
     omissions.add(
@@ -36,7 +41,7 @@ export async function recordUndumpedTables(omissions: Omissions, client: Client,
         reason: 'a replica has no rows of unlogged tables',
         next: 'Back up the primary, or add these tables to excludeTables',
       },
-      await tableNames(client, `${UNLOGGED} and ${isSelected}`, values),
+      await listTableNames(client, `${UNLOGGED} and ${isSelected}`, values),
     )
 }
 
@@ -45,7 +50,7 @@ export async function recordUndumpedTables(omissions: Omissions, client: Client,
  *
  * @see https://www.postgresql.org/docs/current/sql-createtable.html#SQL-CREATETABLE-UNLOGGED
  */
-export async function physicalOmissions(connection: string, signal: AbortSignal): Promise<Omission[]> {
+export async function listPhysicalOmissions(connection: string, signal: AbortSignal): Promise<Omission[]> {
   const omissions = createOmissions()
   const reason = 'a physical backup has no rows of unlogged tables'
   const next = 'To back them up, add a postgres-logical source'
@@ -54,7 +59,7 @@ export async function physicalOmissions(connection: string, signal: AbortSignal)
   )
   for (const { database } of rows) {
     // A backup role may lack access to a database. That must not fail a backup that is otherwise complete.
-    const names = await withClient(connection, { database, signal }, (client) => tableNames(client, UNLOGGED)).then(
+    const names = await withClient(connection, { database, signal }, (client) => listTableNames(client, UNLOGGED)).then(
       (tables) => tables.map((table) => `${database}.${table}`),
       () => [`any in ${database} (cannot connect to list them)`],
     )

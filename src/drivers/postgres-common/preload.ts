@@ -2,9 +2,9 @@ import { readdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 
 /** Libraries that only observe the server. Any other library could affect systems outside the restored instance. */
-const HARMLESS = ['pg_stat_statements', 'pgaudit']
+const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
 /** File in the data directory that lists the libraries to preload at every start. */
-const FILE = 'holdfast.preload'
+const PRELOAD_FILE = 'holdfast.preload'
 
 /**
  * Records the `shared_preload_libraries` for an isolated instance, because some extensions cannot be created or used without their library.
@@ -13,21 +13,21 @@ const FILE = 'holdfast.preload'
  * @param versions - The manifest's versions, with keys such as `extension pgaudit`.
  * @param more - Additional libraries to allow. The caller must prevent their side effects.
  */
-export async function choosePreload(
+export async function configurePreloadLibraries(
   dataDir: string,
   binDir: string,
   versions: Readonly<Record<string, string>>,
   more: readonly string[] = [],
 ): Promise<void> {
-  const wanted = [...HARMLESS, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
-  const installed = wanted.length > 0 ? await librariesBeside(binDir) : []
-  await writeFile(join(dataDir, FILE), wanted.filter((name) => installed.includes(`${name}.so`)).join())
+  const wanted = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
+  const installed = wanted.length > 0 ? await listInstalledLibraries(binDir) : []
+  await writeFile(join(dataDir, PRELOAD_FILE), wanted.filter((name) => installed.includes(`${name}.so`)).join())
 }
 
-export const preloadOf = (dataDir: string): Promise<string> => readFile(join(dataDir, FILE), 'utf8').catch(() => '')
+export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')
 
 /** The library folder differs between packages and builds. It is recognized by `plpgsql.so`, which every server has. */
-async function librariesBeside(binDir: string): Promise<string[]> {
+async function listInstalledLibraries(binDir: string): Promise<string[]> {
   for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
     const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])
     if (found.includes('plpgsql.so')) return found

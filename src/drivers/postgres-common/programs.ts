@@ -8,7 +8,7 @@ import { run } from '../../process/run.ts'
 /** A source or site configuration whose `binDir` has been resolved. */
 export type WithPrograms<C> = C & { binDir: string }
 
-export interface Installation {
+export interface PostgresInstallation {
   folder: string
   /** For example `15.18`. */
   version: string
@@ -16,7 +16,7 @@ export interface Installation {
   server: boolean
 }
 
-export interface Need {
+export interface ProgramRequirements {
   /** A server version such as `15.18 (Debian …)` or `15`. If omitted, the newest installation is used. */
   version?: string | undefined
   /** Also accepts newer major versions. This is safe for dumps, but a data directory needs its own major version. */
@@ -25,18 +25,18 @@ export interface Need {
   server?: boolean
 }
 
-const FOLDERS = ['/usr/lib/postgresql/*/bin', '/usr/pgsql-*/bin']
+const BIN_DIR_PATTERNS = ['/usr/lib/postgresql/*/bin', '/usr/pgsql-*/bin']
 
 /**
  * Returns the bin directory of the best matching installation.
  *
  * @throws VERSION_UNFIT if no installation matches. The hint has the install command.
  */
-export async function programsFor(need: Need): Promise<string> {
-  const all = await installations()
-  const found = choose(all, need)
+export async function findBinDir(requirements: ProgramRequirements): Promise<string> {
+  const all = await listInstallations()
+  const found = selectInstallation(all, requirements)
   if (found) return found.folder
-  const major = need.version === undefined ? '' : `-${majorOf(need.version)}`
+  const major = requirements.version === undefined ? '' : `-${parseMajorVersion(requirements.version)}`
   const wanted = `PostgreSQL${major.replace('-', ' ')}`
   const here = all.map(({ version, folder, server }) => `${version}${server ? '' : ' (client programs only)'} in ${folder}`)
   throw new HoldfastError(
@@ -44,49 +44,56 @@ export async function programsFor(need: Need): Promise<string> {
     `The programs of ${wanted} are not installed on this machine${here.length > 0 ? `; it has ${here.join(', ')}` : ''}`,
     {
       object: wanted,
-      next: `apt-get install --no-install-recommends postgresql${need.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,
+      next: `apt-get install --no-install-recommends postgresql${requirements.server ? '' : '-client'}${major}; if Debian has no such package, see "Versions of PostgreSQL" in docs/sources.md`,
     },
   )
 }
 
 /** Selects the closest matching major version, and its newest minor release if several are installed. */
-export function choose(all: readonly Installation[], { version, newer = false, server = false }: Need): Installation | undefined {
-  const wanted = version === undefined ? undefined : majorOf(version)
-  const fits = (one: Installation) => {
-    const major = majorOf(one.version)
+export function selectInstallation(
+  all: readonly PostgresInstallation[],
+  { version, newer = false, server = false }: ProgramRequirements,
+): PostgresInstallation | undefined {
+  const wanted = version === undefined ? undefined : parseMajorVersion(version)
+  const fits = (one: PostgresInstallation) => {
+    const major = parseMajorVersion(one.version)
     return (one.server || !server) && (wanted === undefined || major === wanted || (newer && major > wanted))
   }
   const nearest = wanted === undefined ? -1 : 1
   return all
     .filter(fits)
-    .toSorted((a, b) => nearest * (majorOf(a.version) - majorOf(b.version)) || minorOf(b.version) - minorOf(a.version))[0]
+    .toSorted(
+      (a, b) =>
+        nearest * (parseMajorVersion(a.version) - parseMajorVersion(b.version)) ||
+        parseMinorVersion(b.version) - parseMinorVersion(a.version),
+    )[0]
 }
 
 /** Lists the installations in the per-version directories of Debian and Red Hat, and on PATH. */
-export async function installations(folders = FOLDERS, path = process.env['PATH'] ?? ''): Promise<Installation[]> {
+export async function listInstallations(folders = BIN_DIR_PATTERNS, path = process.env['PATH'] ?? ''): Promise<PostgresInstallation[]> {
   const places: string[] = []
   for await (const place of glob(folders)) places.push(place)
   const onPath = path.split(delimiter).filter((folder) => folder.startsWith('/'))
-  const looked = await Promise.all([...new Set([...places.sort(), ...onPath])].map(lookIn))
-  return looked.filter((one) => one !== undefined)
+  const probed = await Promise.all([...new Set([...places.sort(), ...onPath])].map(probeInstallation))
+  return probed.filter((one) => one !== undefined)
 }
 
-async function lookIn(folder: string): Promise<Installation | undefined> {
+async function probeInstallation(folder: string): Promise<PostgresInstallation | undefined> {
   const dump = findProgram({ program: join(folder, 'pg_dump') })
   // Skip Debian's pg_wrapper, which selects a version by cluster and may find none.
   if (!dump || (await realpath(dump)).endsWith('/pg_wrapper')) return undefined
-  const version = await knownVersion(dump).catch(() => undefined)
+  const version = await readCachedVersion(dump).catch(() => undefined)
   return version === undefined ? undefined : { folder, version, server: findProgram({ program: join(folder, 'postgres') }) !== undefined }
 }
 
-const known = new Map<string, string>()
+const versionCache = new Map<string, string>()
 
 /** Cached per file, because failover sites are probed every second. A package update changes the inode or mtime and so the cache key. */
-async function knownVersion(program: string): Promise<string> {
+async function readCachedVersion(program: string): Promise<string> {
   const { mtimeMs, ino } = await stat(program)
   const file = `${program} ${ino} ${mtimeMs}`
-  const version = known.get(file) ?? (await versionOf(program))
-  known.set(file, version)
+  const version = versionCache.get(file) ?? (await readProgramVersion(program))
+  versionCache.set(file, version)
   return version
 }
 
@@ -95,7 +102,7 @@ async function knownVersion(program: string): Promise<string> {
  *
  * @throws VERSION_UNFIT if the output contains no version.
  */
-export async function versionOf(program: string, signal?: AbortSignal): Promise<string> {
+export async function readProgramVersion(program: string, signal?: AbortSignal): Promise<string> {
   const { stdout } = await run({ program, args: ['--version'] }, signal ? { signal } : {})
   const found = /(\d+(?:\.\d+)*)/.exec(stdout.replace(/^\S+ /, ''))?.[1]
   if (found) return found
@@ -103,11 +110,11 @@ export async function versionOf(program: string, signal?: AbortSignal): Promise<
 }
 
 /** Returns the major version in a data directory's `PG_VERSION` file, or undefined if the file cannot be read. */
-export async function versionOfFiles(dataDir: string): Promise<string | undefined> {
+export async function readDataDirVersion(dataDir: string): Promise<string | undefined> {
   return (await readFile(join(dataDir, 'PG_VERSION'), 'utf8').catch(() => undefined))?.trim()
 }
 
 /** Returns 15 for `15.18`. */
-export const majorOf = (version: string): number => Number.parseInt(version, 10)
+export const parseMajorVersion = (version: string): number => Number.parseInt(version, 10)
 /** Returns 18 for `15.18`, and 0 if the version has no minor part. */
-export const minorOf = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)
+export const parseMinorVersion = (version: string): number => Number(/^\d+\.(\d+)/.exec(version)?.[1] ?? 0)

@@ -2,7 +2,7 @@
 import { type Client, closeSession, connect } from './connect.ts'
 
 /** Open sessions that all see the same snapshot. */
-export interface Readers {
+export interface SnapshotReaders {
   /** The first session exported the snapshot, unless an existing snapshot was given. */
   clients: readonly [Client, ...Client[]]
   snapshot: string
@@ -28,7 +28,7 @@ export async function withReaders<T>(
     applicationName?: string
     lockWaitMs?: number
   },
-  use: (readers: Readers) => Promise<T>,
+  use: (readers: SnapshotReaders) => Promise<T>,
 ): Promise<T> {
   const clients: Client[] = []
   const end = () => Promise.all(clients.map(closeSession))
@@ -47,20 +47,20 @@ export async function withReaders<T>(
       clients.push(client)
       // A snapshot can be imported only before the first query, and SHOW does not count as a query.
       const { rows } = await client.query<{ server_version_num: string }>('show server_version_num')
-      const settings = settingsOf(Number(rows[0]?.server_version_num), options.lockWaitMs ?? 60_000)
+      const settings = readerSettings(Number(rows[0]?.server_version_num), options.lockWaitMs ?? 60_000)
       await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
       return client
     }
     const first = await open()
-    const snapshot = options.snapshot ?? (await exported(first))
-    if (options.snapshot) await join(first, snapshot)
+    const snapshot = options.snapshot ?? (await exportSnapshot(first))
+    if (options.snapshot) await importSnapshot(first, snapshot)
     const {
       rows: [at],
     } = await first.query<{ time: string; lsn: string }>(
       `select pg_catalog.to_char(pg_catalog.timezone('UTC', pg_catalog.clock_timestamp()), 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time,
          (case when pg_catalog.pg_is_in_recovery() then pg_catalog.pg_last_wal_replay_lsn() else pg_catalog.pg_current_wal_insert_lsn() end)::text as lsn`,
     )
-    while (clients.length < (options.count ?? 1)) await join(await open(), snapshot)
+    while (clients.length < (options.count ?? 1)) await importSnapshot(await open(), snapshot)
     return await use({ clients: clients as [Client, ...Client[]], snapshot, time: at?.time ?? '', lsn: at?.lsn ?? '' })
   } finally {
     options.signal?.removeEventListener('abort', onAbort)
@@ -69,7 +69,7 @@ export async function withReaders<T>(
 }
 
 /** Disables the timeouts that the server, role or database may set, and sets the lock timeout. */
-function settingsOf(version: number, lockWaitMs: number): string[] {
+function readerSettings(version: number, lockWaitMs: number): string[] {
   return [
     'statement_timeout = 0',
     'idle_in_transaction_session_timeout = 0',
@@ -80,11 +80,11 @@ function settingsOf(version: number, lockWaitMs: number): string[] {
   ]
 }
 
-async function exported(client: Client): Promise<string> {
+async function exportSnapshot(client: Client): Promise<string> {
   const { rows } = await client.query<{ snapshot: string }>('select pg_catalog.pg_export_snapshot() as snapshot')
   return rows[0]?.snapshot ?? ''
 }
 
-async function join(client: Client, snapshot: string): Promise<void> {
+async function importSnapshot(client: Client, snapshot: string): Promise<void> {
   await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
 }

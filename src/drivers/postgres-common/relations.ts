@@ -1,6 +1,6 @@
 /** Determines which tables a selection includes, and which table data a backup omits. */
 import type { Client } from './connect.ts'
-import { USERS_PATH } from './session.ts'
+import { USER_SEARCH_PATH } from './session.ts'
 
 /** A user table or materialized view. `bytes` is its size without indexes. */
 export interface Relation {
@@ -19,31 +19,31 @@ export interface Relation {
 }
 
 /** Patterns for pg_dump's `-n`, `-t` and `-T` options. */
-export interface Selection {
+export interface TableSelection {
   schemas?: readonly string[] | undefined
   tables?: readonly string[] | undefined
   excludeTables?: readonly string[] | undefined
 }
 
 /** `pg_table_size` would block on an exclusively locked table, so the size of such a table is estimated from its statistics. */
-const SIZE = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
+const TABLE_SIZE_SQL = `case when exists (select from pg_catalog.pg_locks l where l.relation = c.oid and l.mode = 'AccessExclusiveLock' and l.granted)
   then c.relpages::float8 * pg_catalog.current_setting('block_size')::int else pg_catalog.pg_table_size(c.oid)::float8 end`
 
 /**
  * Lists the selected tables and materialized views, largest first. Partitions are listed instead of their parents, which hold no rows.
  * Foreign, temporary and system tables are excluded.
  */
-export async function relationsOf(client: Client, selection: Selection = {}): Promise<Relation[]> {
+export async function listRelations(client: Client, selection: TableSelection = {}): Promise<Relation[]> {
   const values: string[] = []
   const { rows } = await client.query<Relation>(
     `select c.oid::int8::float8 as oid, format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, c.relname as table,
        case c.relkind when 'm' then 'materialized view' else 'table' end as kind,
        c.relpersistence = 'u' as unlogged, c.relispopulated as populated,
        exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid = c.oid and d.deptype = 'e') as "ofExtension",
-       ${SIZE} as bytes
+       ${TABLE_SIZE_SQL} as bytes
      from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where c.relkind in ('r', 'm') and c.relpersistence <> 't' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'
-       and ${selected(selection, values)}
+       and ${selectionCondition(selection, values)}
      order by 9 desc, 2`,
     values,
   )
@@ -51,7 +51,7 @@ export async function relationsOf(client: Client, selection: Selection = {}): Pr
 }
 
 /** Returns the pg_dump arguments for a selection. */
-export function selectionArguments({ schemas = [], tables = [], excludeTables = [] }: Selection): string[] {
+export function selectionArguments({ schemas = [], tables = [], excludeTables = [] }: TableSelection): string[] {
   return [
     ...schemas.map((name) => `--schema=${name}`),
     ...tables.map((name) => `--table=${name}`),
@@ -66,10 +66,10 @@ export function selectionArguments({ schemas = [], tables = [], excludeTables = 
  *
  * @param values - Query parameters. The patterns are appended to this array.
  */
-export function selected({ schemas = [], tables = [], excludeTables = [] }: Selection, values: string[]): string {
+export function selectionCondition({ schemas = [], tables = [], excludeTables = [] }: TableSelection, values: string[]): string {
   const any = (patterns: readonly string[], one: (pattern: string) => string) => `(${patterns.map(one).join(' or ')})`
-  const table = (pattern: string) => tablePattern(pattern, values)
-  const schema = (pattern: string) => matches('n.nspname', patternParts(pattern).at(-1) ?? '', values)
+  const table = (pattern: string) => tableCondition(pattern, values)
+  const schema = (pattern: string) => regexCondition('n.nspname', parsePattern(pattern).at(-1) ?? '', values)
   const wanted = tables.length > 0 ? any(tables, table) : schemas.length > 0 ? any(schemas, schema) : 'true'
   return excludeTables.length > 0 ? `${wanted} and not ${any(excludeTables, table)}` : wanted
 }
@@ -78,17 +78,17 @@ export function selected({ schemas = [], tables = [], excludeTables = [] }: Sele
  * pg_dump resolves an unqualified table name with the user's search path. This condition does the same, because Holdfast's sessions do not
  * use that path.
  */
-const FOUND_FIRST = `c.oid = (select v.oid from ${USERS_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
+const IS_FIRST_ON_SEARCH_PATH = `c.oid = (select v.oid from ${USER_SEARCH_PATH} join pg_catalog.pg_namespace vn on vn.nspname = path.schema
   join pg_catalog.pg_class v on v.relnamespace = vn.oid and v.relname = c.relname order by path.at limit 1)`
 
-function tablePattern(pattern: string, values: string[]): string {
-  const parts = patternParts(pattern)
-  const name = matches('c.relname', parts.at(-1) ?? '', values)
+function tableCondition(pattern: string, values: string[]): string {
+  const parts = parsePattern(pattern)
+  const name = regexCondition('c.relname', parts.at(-1) ?? '', values)
   const schema = parts.at(-2)
-  return `(${schema === undefined ? FOUND_FIRST : matches('n.nspname', schema, values)} and ${name})`
+  return `(${schema === undefined ? IS_FIRST_ON_SEARCH_PATH : regexCondition('n.nspname', schema, values)} and ${name})`
 }
 
-function matches(column: string, expression: string, values: string[]): string {
+function regexCondition(column: string, expression: string, values: string[]): string {
   values.push(`^(${expression})$`)
   return `${column} operator(pg_catalog.~) $${values.length} collate pg_catalog.default`
 }
@@ -97,7 +97,7 @@ function matches(column: string, expression: string, values: string[]): string {
  * Converts a psql pattern to one regular expression per dot-separated part. Outside double quotes, letters are lower-cased and `*` and `?`
  * are wildcards.
  */
-function patternParts(pattern: string): string[] {
+function parsePattern(pattern: string): string[] {
   const parts = ['']
   let quoted = false
   const add = (text: string) => {

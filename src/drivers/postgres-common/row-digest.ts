@@ -7,7 +7,7 @@
  */
 const NEWLINE = 10
 /** The end-of-data marker `\.`. pg_dump writes it after the last row, and some versions add empty lines after it. */
-const END = 0x2e5c
+const END_OF_DATA = 0x2e5c
 
 /** Streaming row count and digest of COPY text. Input after the end-of-data marker is ignored. */
 export class RowDigest {
@@ -75,8 +75,8 @@ export class RowDigest {
         two = mixTwo(two, rest)
       }
       rows += 1
-      sumOne = (sumOne + finished(one)) | 0
-      sumTwo = (sumTwo + finished(two)) | 0
+      sumOne = (sumOne + finalizeHash(one)) | 0
+      sumTwo = (sumTwo + finalizeHash(two)) | 0
       one = 1
       two = 2
       at = end + 1
@@ -95,7 +95,7 @@ export class RowDigest {
       this.#word |= byte << (8 * this.#filled)
       this.#filled += 1
       if (this.#filled < 4) return
-    } else if (this.#word === END && this.#one === 1 && this.#two === 2) {
+    } else if (this.#word === END_OF_DATA && this.#one === 1 && this.#two === 2) {
       this.#ended = true
       return
     }
@@ -107,8 +107,8 @@ export class RowDigest {
     }
     if (byte !== NEWLINE) return
     this.rows += 1
-    this.#sumOne = (this.#sumOne + finished(this.#one)) | 0
-    this.#sumTwo = (this.#sumTwo + finished(this.#two)) | 0
+    this.#sumOne = (this.#sumOne + finalizeHash(this.#one)) | 0
+    this.#sumTwo = (this.#sumTwo + finalizeHash(this.#two)) | 0
     this.#one = 1
     this.#two = 2
   }
@@ -125,7 +125,7 @@ function mixTwo(state: number, word: number): number {
 }
 
 /** Final mixing step, after which every output bit depends on every bit of the state. */
-function finished(state: number): number {
+function finalizeHash(state: number): number {
   let mix = state ^ (state >>> 16)
   mix = Math.imul(mix, 0x85ebca6b)
   mix ^= mix >>> 13

@@ -3,24 +3,24 @@ import { createHash } from 'node:crypto'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { blankServerNotes } from './server-notes.ts'
+import { blankAttverOptions } from './server-notes.ts'
 import { programEnvironment } from './session.ts'
-import { type Selection, selectionArguments } from './relations.ts'
+import { type TableSelection, selectionArguments } from './relations.ts'
 
-export interface SchemaOptions {
+export interface SchemaHashOptions {
   connection: string
   binDir: string
   /** An exported snapshot, so that the definitions are consistent with the rows. */
   snapshot?: string | undefined
-  selection?: Selection
+  selection?: TableSelection
   lockWaitMs?: number
   signal?: AbortSignal
 }
 
-const MOST_BYTES = 256 * 1024 * 1024
+const MAX_DDL_BYTES = 256 * 1024 * 1024
 
 /** Returns the SHA-256 of the normalised output of `pg_dump --schema-only`. */
-export async function schemaHash(options: SchemaOptions): Promise<string> {
+export async function hashSchema(options: SchemaHashOptions): Promise<string> {
   const { stdout, truncated } = await run(
     {
       program: join(options.binDir, 'pg_dump'),
@@ -32,11 +32,11 @@ export async function schemaHash(options: SchemaOptions): Promise<string> {
         ...selectionArguments(options.selection ?? {}),
       ],
     },
-    { maxOutputBytes: MOST_BYTES, ...(options.signal ? { signal: options.signal } : {}) },
+    { maxOutputBytes: MAX_DDL_BYTES, ...(options.signal ? { signal: options.signal } : {}) },
   )
-  if (truncated) throw new HoldfastError('SOURCE_UNFIT', `the DDL of the database is larger than ${MOST_BYTES / 1024 / 1024} MiB`)
+  if (truncated) throw new HoldfastError('SOURCE_UNFIT', `the DDL of the database is larger than ${MAX_DDL_BYTES / 1024 / 1024} MiB`)
   const ddl = Buffer.from(stdout)
-  blankServerNotes(ddl)
+  blankAttverOptions(ddl)
   return createHash('sha256')
     .update(normaliseSchema(ddl.toString('utf8')))
     .digest('hex')
@@ -49,13 +49,13 @@ export async function schemaHash(options: SchemaOptions): Promise<string> {
 export function normaliseSchema(ddl: string): string {
   const statements = ddl.split(/^--\n-- (?:Name|Data for Name): .*\n--$/m)
   return statements
-    .map((statement) => statement.split('\n').filter(isDefinition).map(sameArrays).join('\n'))
+    .map((statement) => statement.split('\n').filter(isDefinitionLine).map(normaliseArrayCasts).join('\n'))
     .filter((text) => text !== '')
     .sort()
     .join('\n;\n')
 }
 
-function isDefinition(line: string): boolean {
+function isDefinitionLine(line: string): boolean {
   return line.trim() !== '' && !/^(--|SET |SELECT pg_catalog\.set_config\('search_path'|\\)/.test(line)
 }
 
@@ -65,6 +65,6 @@ const CAST = /::("[^"]+"|[a-z_]\w*)(\."[^"]+"|\.\w+)?( varying| precision)?(\(\d
  * Removes casts and parentheses from a DDL line that contains `ARRAY[`. After a restore, PostgreSQL prints `(ARRAY['a'::varchar])::text[]`
  * as `ARRAY[('a'::varchar)::text]`.
  */
-export function sameArrays(line: string): string {
+export function normaliseArrayCasts(line: string): string {
   return line.includes('ARRAY[') ? line.replace(CAST, '').replace(/[()]/g, '') : line
 }

@@ -1,16 +1,16 @@
-import type { Content } from '../../core/records.ts'
+import type { DatabaseContent } from '../../core/records.ts'
 import type { Client } from './connect.ts'
-import { selected, type Selection } from './relations.ts'
+import { selectionCondition, type TableSelection } from './relations.ts'
 
-export interface Sequence {
+export interface SequenceDefinition {
   name: string
   increment: string
 }
 
 /** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
-export async function listSequences(client: Client, selection: Selection = {}): Promise<Sequence[]> {
+export async function listSequences(client: Client, selection: TableSelection = {}): Promise<SequenceDefinition[]> {
   const values: string[] = []
-  const { rows } = await client.query<Sequence>(
+  const { rows } = await client.query<SequenceDefinition>(
     `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
      from pg_catalog.pg_sequence s
        join pg_catalog.pg_class q on q.oid = s.seqrelid
@@ -21,7 +21,7 @@ export async function listSequences(client: Client, selection: Selection = {}): 
        join pg_catalog.pg_namespace n on n.oid = c.relnamespace
      where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
        and not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
-       and ${selected(selection, values)}
+       and ${selectionCondition(selection, values)}
      order by 1`,
     values,
   )
@@ -32,17 +32,17 @@ export async function listSequences(client: Client, selection: Selection = {}): 
  * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
  * current values even inside a snapshot.
  */
-export async function sequencesOf(client: Client, selection: Selection = {}): Promise<Content['sequences']> {
-  return sequenceValues(client, await listSequences(client, selection))
+export async function readSequences(client: Client, selection: TableSelection = {}): Promise<DatabaseContent['sequences']> {
+  return readSequenceValues(client, await listSequences(client, selection))
 }
 
-const AT_ONCE = 200
+const SEQUENCES_PER_QUERY = 200
 
 /** Returns for each sequence the value that the next `nextval` call would return. */
-export async function sequenceValues(client: Client, sequences: readonly Sequence[]): Promise<Content['sequences']> {
-  const found: Content['sequences'] = {}
-  for (let at = 0; at < sequences.length; at += AT_ONCE) {
-    const some = sequences.slice(at, at + AT_ONCE)
+export async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<DatabaseContent['sequences']> {
+  const found: DatabaseContent['sequences'] = {}
+  for (let at = 0; at < sequences.length; at += SEQUENCES_PER_QUERY) {
+    const some = sequences.slice(at, at + SEQUENCES_PER_QUERY)
     const { rows } = await client.query<{ index: number; next: string }>(
       some
         .map(
@@ -62,7 +62,10 @@ export async function sequenceValues(client: Client, sequences: readonly Sequenc
 /**
  * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
  */
-export function movedBetween(before: Content['sequences'], after: Content['sequences']): Content['sequences'] {
+export function mergeSequenceReadings(
+  before: DatabaseContent['sequences'],
+  after: DatabaseContent['sequences'],
+): DatabaseContent['sequences'] {
   return Object.fromEntries(
     Object.entries(before).map(([name, sequence]) => {
       const until = after[name]?.value

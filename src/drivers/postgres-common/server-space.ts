@@ -3,7 +3,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Client } from './connect.ts'
 import { NO_EVENT_TRIGGERS } from './session.ts'
 
-interface Place {
+interface SpaceRequirement {
   /** Path of the tablespace, relative to the data directory. */
   folder: string
   name: string
@@ -22,17 +22,17 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
   } = await client.query<{ place: string; wal: string; may: boolean }>(
     `select current_setting('data_directory') as place, pg_size_bytes(current_setting('max_wal_size'))::text as wal, pg_has_role('pg_execute_server_program', 'usage') as may`,
   )
-  const place = server?.place ?? 'the data directory'
+  const dataDir = server?.place ?? 'the data directory'
   if (!server?.may) {
-    throw new HoldfastError('SPACE_SHORT', `Cannot read the free space of ${place}`, {
-      object: place,
+    throw new HoldfastError('SPACE_SHORT', `Cannot read the free space of ${dataDir}`, {
+      object: dataDir,
       next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
     })
   }
-  const places = [...(await placesOf(client, databaseBytes)), { folder: '.', name: place, bytes: Number(server.wal) }]
-  for (const on of await byDisk(client, places)) {
-    const need = on.reduce((sum, { bytes }) => sum + bytes, 0)
-    const short = on.find(({ free }) => free < need)
+  const requirements = [...(await listSpaceRequirements(client, databaseBytes)), { folder: '.', name: dataDir, bytes: Number(server.wal) }]
+  for (const onDisk of await groupByDisk(client, requirements)) {
+    const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
+    const short = onDisk.find(({ free }) => free < need)
     if (!short) continue
     throw new HoldfastError(
       'SPACE_SHORT',
@@ -43,16 +43,16 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
 }
 
 /** Returns the path and free bytes of the current database's tablespace. Needs a superuser, and resets `session_replication_role`. */
-export async function databaseSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
-  return (await byDisk(client, (await placesOf(client, 0)).slice(0, 1)))[0]?.[0]
+export async function readTablespaceFreeSpace(client: Client): Promise<{ name: string; free: number } | undefined> {
+  return (await groupByDisk(client, (await listSpaceRequirements(client, 0)).slice(0, 1)))[0]?.[0]
 }
 
 /**
  * Returns the bytes needed per tablespace, with the database's default tablespace first. Sizes in other tablespaces come from statistics,
  * because measuring them would take locks.
  */
-async function placesOf(client: Client, databaseBytes: number): Promise<Place[]> {
-  const { rows } = await client.query<Place>(
+async function listSpaceRequirements(client: Client, databaseBytes: number): Promise<SpaceRequirement[]> {
+  const { rows } = await client.query<SpaceRequirement>(
     `with elsewhere as (
        select reltablespace as space, sum(relpages::int8 * current_setting('block_size')::int8) as bytes
        from pg_class where reltablespace <> 0 and not relisshared group by 1),
@@ -69,13 +69,15 @@ async function placesOf(client: Client, databaseBytes: number): Promise<Place[]>
 }
 
 /** Adds the free bytes to each requirement and groups them by mount point. `COPY FROM PROGRAM` runs in the data directory. */
-async function byDisk(client: Client, places: readonly Place[]): Promise<(Place & { free: number })[][]> {
+async function groupByDisk(client: Client, requirements: readonly SpaceRequirement[]): Promise<(SpaceRequirement & { free: number })[][]> {
   await client.query(`${NO_EVENT_TRIGGERS}; begin read write`)
   try {
     await client.query('create temporary table holdfast_space (line text) on commit drop')
-    await client.query(`copy holdfast_space from program 'LC_ALL=C df -Pk ${places.map(({ folder }) => folder).join(' ')} | tail -n +2'`)
+    await client.query(
+      `copy holdfast_space from program 'LC_ALL=C df -Pk ${requirements.map(({ folder }) => folder).join(' ')} | tail -n +2'`,
+    )
     const { rows } = await client.query<{ line: string }>('select line from holdfast_space')
-    const found = places.map((place, index) => {
+    const found = requirements.map((place, index) => {
       const [, , , free, , ...disk] = rows[index]?.line.trim().split(/\s+/) ?? []
       return { ...place, free: Number(free) * 1024, disk: disk.join(' ') }
     })

@@ -7,14 +7,14 @@
  */
 import type { Client } from 'pg'
 import { currentWatchdog } from '../../process/watchdog.ts'
-import { type ConnectionWords, parseConnection, pgEnvironment } from './words.ts'
+import { type ConnectionParams, parseConnection, pgEnvironment } from './words.ts'
 import { sessionName } from './watch-sessions.ts'
 
 /**
  * Settings in the startup packet override database and role settings. `default_transaction_read_only` is deliberately absent, because a
  * canary write must fail if applications cannot write.
  */
-const AT_START: Readonly<Record<string, string>> = {
+const STARTUP_SETTINGS: Readonly<Record<string, string>> = {
   statement_timeout: '0',
   idle_in_transaction_session_timeout: '0',
   // A session that waits for a lock blocks the sessions queued behind it.
@@ -39,10 +39,10 @@ function deadClientSettings(): Record<string, string> {
 }
 
 /** Timeouts that exist only in newer versions. An older server rejects a startup packet that names them. */
-const WHERE_KNOWN = ['idle_session_timeout', 'transaction_timeout']
+const NEWER_TIMEOUTS = ['idle_session_timeout', 'transaction_timeout']
 
 /** Marker setting that shows whether the startup options reached the server. A connection pooler may drop them. */
-const ARRIVED = 'holdfast.session'
+const OPTIONS_MARKER = 'holdfast.session'
 
 /** `pg_temp` must be listed last. If it is not listed, temporary tables take precedence over system catalogs. */
 const SEARCH_PATH = 'pg_catalog,pg_temp'
@@ -51,7 +51,7 @@ const SEARCH_PATH = 'pg_catalog,pg_temp'
  * SQL `from` item `path (schema, at)` that lists the search path of the database and role, in order. Use it to resolve names that a user
  * wrote.
  */
-export const USERS_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
+export const USER_SEARCH_PATH = `unnest(current_setting('holdfast.schemas')::name[]) with ordinality path (schema, at)`
 
 /** Only superusers are reset to their login role. Other roles may get their privileges from `alter role … set role`. */
 const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.rolname operator(pg_catalog.=) session_user)`
@@ -60,27 +60,27 @@ const IS_SUPERUSER = `(select r.rolsuper from pg_catalog.pg_roles r where r.roln
  * Sets the search path after connecting, as PostgreSQL's own programs do, so that `reset search_path` restores the user's path. All names
  * and operators are qualified, because this statement still runs with the user's path.
  */
-const BEGIN = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
+const BEGIN_SESSION_SQL = `select pg_catalog.set_config('holdfast.schemas', pg_catalog.current_schemas(true)::pg_catalog.text, false),
   pg_catalog.set_config('search_path', '${SEARCH_PATH}', false),
   case when ${IS_SUPERUSER} then pg_catalog.set_config('role', 'none', false) end,
-  ${WHERE_KNOWN.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
-  where pg_catalog.current_setting('${ARRIVED}', true) operator(pg_catalog.=) 'own'`
+  ${NEWER_TIMEOUTS.map((name) => `case when pg_catalog.current_setting('${name}', true) is not null then pg_catalog.set_config('${name}', '0', false) end`).join(', ')}
+  where pg_catalog.current_setting('${OPTIONS_MARKER}', true) operator(pg_catalog.=) 'own'`
 
 /** Statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs a superuser. */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 
 /** Returns the connection's `options` value with `settings` appended, so that they override the user's. */
-export function withSettings({ options }: ConnectionWords, settings: Readonly<Record<string, string>>): string {
+export function appendSettings({ options }: ConnectionParams, settings: Readonly<Record<string, string>>): string {
   return [...(options ? [options] : []), ...Object.entries(settings).map(([name, value]) => `-c ${name}=${value}`)].join(' ')
 }
 
 /** Returns the startup `options` that `beginSession` expects. */
-export const startOptions = (words: ConnectionWords): string =>
-  withSettings(words, { ...AT_START, ...deadClientSettings(), [ARRIVED]: 'own' })
+export const startupOptions = (params: ConnectionParams): string =>
+  appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
 /** Runs the first statement of a session. Returns false without changing any setting if a pooler dropped the startup options. */
 export async function beginSession(client: Client, timeoutMs: number): Promise<boolean> {
-  const first = { text: BEGIN, query_timeout: timeoutMs }
+  const first = { text: BEGIN_SESSION_SQL, query_timeout: timeoutMs }
   return (await client.query(first)).rowCount === 1
 }
 
@@ -88,7 +88,7 @@ export async function beginSession(client: Client, timeoutMs: number): Promise<b
  * Wraps a statement so that it runs with the user's search path. Safe only for statements that run with the privileges of the object's
  * owner.
  */
-export const withUsersPath = (statement: string): string => `reset search_path; ${statement}; set search_path = ${SEARCH_PATH}`
+export const withUserSearchPath = (statement: string): string => `reset search_path; ${statement}; set search_path = ${SEARCH_PATH}`
 
 /**
  * Forbids reading views and foreign tables while `use` runs, because the functions in a view run with the reader's privileges. Has no
@@ -110,7 +110,7 @@ export async function withTablesOnly<T>(client: Client, use: () => Promise<T>): 
  * @param more - Additional server settings.
  */
 export function programEnvironment(connection: string, more: Readonly<Record<string, string>> = {}): Record<string, string> {
-  const options = withSettings(parseConnection(connection), { ...AT_START, ...deadClientSettings(), ...more })
+  const options = appendSettings(parseConnection(connection), { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
   return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
@@ -124,10 +124,10 @@ export const psqlEnvironment = (connection: string, more: Readonly<Record<string
  * @param client - Used to read the server's settings and the role's privileges.
  * @param options - `writes` overrides a read-only default and, for a superuser, disables triggers and event triggers.
  */
-export async function patientEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Record<string, string>> {
+export async function longRunningEnvironment(client: Client, connection: string, { writes = false } = {}): Promise<Record<string, string>> {
   const { rows } = await client.query<{ known: string[]; superuser: boolean }>(
     `select array(select name from pg_settings where name = any($1)) as known, ${IS_SUPERUSER} as superuser`,
-    [WHERE_KNOWN],
+    [NEWER_TIMEOUTS],
   )
   const [{ known, superuser }] = rows as [(typeof rows)[number]]
   return psqlEnvironment(connection, {

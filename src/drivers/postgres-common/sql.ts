@@ -1,13 +1,13 @@
 /** Helpers for SQL identifiers. `quoteIdentifier` returns `name` in double quotes, with embedded quotes escaped. */
-export function identifier(name: string): string {
+export function quoteIdentifier(name: string): string {
   return `"${name.replaceAll('"', '""')}"`
 }
 
 /**
  * Appends `suffix` to `name`, shortening `name` so that the result fits in 63 bytes. PostgreSQL would silently truncate the suffix instead.
  */
-export function within63(name: string, end: string): string {
+export function appendIdentifierSuffix(name: string, suffix: string): string {
   let beginning = name
-  while (Buffer.byteLength(beginning + end) > 63) beginning = beginning.slice(0, -1)
-  return beginning + end
+  while (Buffer.byteLength(beginning + suffix) > 63) beginning = beginning.slice(0, -1)
+  return beginning + suffix
 }

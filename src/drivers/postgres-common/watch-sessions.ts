@@ -19,7 +19,7 @@ const SESSIONS = `from pg_stat_activity where starts_with(application_name || ' 
  *
  * @see https://www.postgresql.org/docs/current/monitoring-stats.html#WAIT-EVENT-TABLE
  */
-const WORKING = `select ${SESSIONS} and state = 'active'
+const WORKING_SESSIONS_SQL = `select ${SESSIONS} and state = 'active'
   and coalesce(wait_event_type, '') not in ('Client', 'Lock', 'Activity') and wait_event is distinct from 'SyncRep'
   and query !~ '^COPY .* TO stdout;$' and coalesce(query_start, backend_start) < clock_timestamp() - interval '100 ms'`
 
@@ -55,7 +55,8 @@ export function watchSessions<T>(connection: string, name: string, request: Prom
   return watchRequest({ isWorking: () => isWorking(connection, name) }, request)
 }
 
-const isWorking = async (connection: string, name: string): Promise<boolean> => (await countRows(connection, WORKING, name)) > 0
+const isWorking = async (connection: string, name: string): Promise<boolean> =>
+  (await countRows(connection, WORKING_SESSIONS_SQL, name)) > 0
 
 async function terminateSessions(connection: string, name: string): Promise<void> {
   await countRows(connection, `select pg_terminate_backend(pid) ${SESSIONS}`, name).catch((error: unknown) => {

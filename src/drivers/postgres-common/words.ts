@@ -2,10 +2,10 @@
 import { HoldfastError } from '../../core/errors.ts'
 
 /** Connection parameters by libpq keyword, such as `host` and `dbname`. */
-export type ConnectionWords = Readonly<Record<string, string>>
+export type ConnectionParams = Readonly<Record<string, string>>
 
 /** The supported keywords, each with the environment variable that libpq reads it from. */
-const ENVIRONMENT: Record<string, string> = {
+const ENV_BY_KEYWORD: Record<string, string> = {
   host: 'PGHOST',
   hostaddr: 'PGHOSTADDR',
   port: 'PGPORT',
@@ -33,19 +33,22 @@ const ENVIRONMENT: Record<string, string> = {
  *
  * @throws CONFIG_INVALID if it is malformed, has an unsupported keyword or lists several hosts. The message never contains a value.
  */
-export function parseConnection(connection: string): ConnectionWords {
-  const words = /^postgres(ql)?:\/\//.test(connection) ? fromUrl(connection) : fromPairs(connection)
-  for (const word of Object.keys(words)) {
-    if (!ENVIRONMENT[word])
-      throw invalid(`the connection has "${word}", which is not supported`, `use only ${Object.keys(ENVIRONMENT).join(', ')}`)
+export function parseConnection(connection: string): ConnectionParams {
+  const params = /^postgres(ql)?:\/\//.test(connection) ? parseUrl(connection) : parseKeywordValues(connection)
+  for (const keyword of Object.keys(params)) {
+    if (!ENV_BY_KEYWORD[keyword])
+      throw invalidConnectionError(
+        `the connection has "${keyword}", which is not supported`,
+        `use only ${Object.keys(ENV_BY_KEYWORD).join(', ')}`,
+      )
   }
-  if (words['host']?.includes(',')) throw invalid('a connection can have only one host', 'create a source for each host')
-  return words
+  if (params['host']?.includes(',')) throw invalidConnectionError('a connection can have only one host', 'create a source for each host')
+  return params
 }
 
 /** Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes the parameter. */
-export function formatConnection(words: ConnectionWords, change: Record<string, string | undefined> = {}): string {
-  return Object.entries({ ...words, ...change })
+export function formatConnection(params: ConnectionParams, change: Record<string, string | undefined> = {}): string {
+  return Object.entries({ ...params, ...change })
     .filter((entry): entry is [string, string] => entry[1] !== undefined)
     .map(([key, value]) => `${key}=${/^[\w./:@+-]+$/.test(value) ? value : `'${value.replace(/[\\']/g, '\\$&')}'`}`)
     .join(' ')
@@ -70,44 +73,47 @@ export function describeConnection(connection: string): string {
 
 /** Returns the connection as `PG*` environment variables for libpq programs such as pg_dump. */
 export function pgEnvironment(connection: string): Record<string, string> {
-  const words = { application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }
-  return Object.fromEntries(Object.entries(words).map(([word, value]) => [ENVIRONMENT[word] as string, value]))
+  const params = { application_name: 'holdfast', connect_timeout: '15', ...parseConnection(connection) }
+  return Object.fromEntries(Object.entries(params).map(([word, value]) => [ENV_BY_KEYWORD[word] as string, value]))
 }
 
-function fromUrl(connection: string): Record<string, string> {
+function parseUrl(connection: string): Record<string, string> {
   let url: URL
   try {
     url = new URL(connection)
   } catch {
-    throw invalid('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
+    throw invalidConnectionError('the connection URL is not valid', 'write it as postgresql://user:password@host:port/database')
   }
-  const words: Record<string, string> = {}
+  const params: Record<string, string> = {}
   const put = (word: string, value: string) => {
-    if (value) words[word] = decodeURIComponent(value)
+    if (value) params[word] = decodeURIComponent(value)
   }
   put('host', url.hostname.replace(/^\[(.*)\]$/, '$1'))
   put('port', url.port)
   put('dbname', url.pathname.slice(1))
   put('user', url.username)
   put('password', url.password)
-  for (const [word, value] of url.searchParams) words[word] = value
-  return words
+  for (const [word, value] of url.searchParams) params[word] = value
+  return params
 }
 
-function fromPairs(connection: string): Record<string, string> {
-  const words: Record<string, string> = {}
+function parseKeywordValues(connection: string): Record<string, string> {
+  const params: Record<string, string> = {}
   const pair = /\s*([a-z_]+)\s*=\s*(?:'((?:[^'\\]|\\.)*)'|((?:[^\s'\\]|\\.)*))(?=\s|$)/gy
   let end = 0
   for (let found = pair.exec(connection); found; found = pair.exec(connection)) {
-    words[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
+    params[found[1] as string] = (found[2] ?? found[3] ?? '').replace(/\\(.)/g, '$1')
     end = pair.lastIndex
   }
   if (connection.slice(end).trim() !== '') {
-    throw invalid('the connection string is not valid', "write it as host=… port=… dbname=… user=…, values with spaces in '…'")
+    throw invalidConnectionError(
+      'the connection string is not valid',
+      "write it as host=… port=… dbname=… user=…, values with spaces in '…'",
+    )
   }
-  return words
+  return params
 }
 
-function invalid(message: string, next: string): HoldfastError {
+function invalidConnectionError(message: string, next: string): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', message, { object: 'connection', next })
 }

@@ -1,39 +1,39 @@
 /** Backs up an event store from one exported snapshot: a logical dump, plus SQL scripts of the event log, the watermarks and each lens. */
 import { messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { type Additions, capture as captureLogical } from '../postgres-logical/capture.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { type BackupHooks, backUpDatabase as captureLogical } from '../postgres-logical/capture.ts'
 import { withTablesOnly } from '../postgres-common/session.ts'
-import type { Part } from '../postgres-logical/dump.ts'
-import { type EventsSourceConfig, logicalOf, type ReadyEvents } from './config.ts'
-import { horizonOf } from './horizon.ts'
-import { describeLog, logOf } from './log.ts'
-import { watermarksOf } from './watermarks.ts'
+import type { DumpPart } from '../postgres-logical/dump.ts'
+import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
+import { waitForSettledSequence } from './horizon.ts'
+import { describeLog, readEventLog } from './log.ts'
+import { readWatermarks } from './watermarks.ts'
 
 export interface EventsSource {
   /** Name of the source in the configuration. */
   name: string
-  config: ReadyEvents
+  config: ResolvedEventsConfig
   connection: string
   lockWaitMs: number
   /** How long to wait for open transactions that may hold an uncommitted event number. */
   settleMs: number
 }
 
-export async function capture(
+export async function backUpEventStore(
   source: EventsSource,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-): Promise<Captured> {
+): Promise<BackupOutput> {
   const { name, config, connection, lockWaitMs, settleMs } = source
   context.onProgress({ phase: 'settle' })
-  const horizon = await horizonOf(connection, config.events, { waitMs: settleMs, signal: context.signal })
-  const additions: Additions = {
+  const horizon = await waitForSettledSequence(connection, config.events, { waitMs: settleMs, signal: context.signal })
+  const additions: BackupHooks = {
     async look(client, onWarning) {
       const [log, watermarks] = await withTablesOnly(client, async () => [
-        await logOf(client, config.events, horizon),
-        await watermarksOf(client, config.events),
+        await readEventLog(client, config.events, horizon),
+        await readWatermarks(client, config.events),
       ])
       if (log.inFlight.length > 0)
         onWarning(
@@ -43,7 +43,7 @@ export async function capture(
     },
     async parts({ store, context: within, omissions }) {
       const taken = { artifacts: [] as Artifact[], inventory: {} as Inventory }
-      for (const part of partsOf(config)) {
+      for (const part of listScriptParts(config)) {
         within.onProgress({ phase: part.part })
         try {
           taken.artifacts.push(...(await store(part)))
@@ -57,15 +57,17 @@ export async function capture(
       return taken
     },
   }
-  return captureLogical({ name, config: logicalOf(config), connection, lockWaitMs }, context, request, sink, additions)
+  return captureLogical({ name, config: toLogicalConfig(config), connection, lockWaitMs }, context, request, sink, additions)
 }
 
-function partsOf({ parts, events, lenses }: EventsSourceConfig): Part[] {
+function listScriptParts({ parts, events, lenses }: EventsSourceConfig): DumpPart[] {
   const rows = { contents: 'data', script: true } as const
-  const all: Part[] = [
+  const all: DumpPart[] = [
     { part: 'eventlog', role: 'eventlog', required: true, selection: { tables: [events.table, events.outbox.table] }, ...rows },
     { part: 'watermarks', role: 'watermarks', required: true, selection: { tables: [events.watermarks.table] }, ...rows },
-    ...Object.keys(lenses).map((lens): Part => ({ part: lens, role: 'lens', required: false, selection: { schemas: [lens] }, ...rows })),
+    ...Object.keys(lenses).map(
+      (lens): DumpPart => ({ part: lens, role: 'lens', required: false, selection: { schemas: [lens] }, ...rows }),
+    ),
   ]
   return all.filter(({ role }) => parts.includes(role === 'lens' ? 'lenses' : (role as 'eventlog')))
 }

@@ -1,41 +1,46 @@
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import { messageOf } from '../../core/errors.ts'
-import type { Assertion } from '../../core/records.ts'
+import type { VerificationCheck } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { parseConnection, pgEnvironment } from '../postgres-common/connect.ts'
 import type { EventsSourceConfig } from './config.ts'
 
-export type Baseline = NonNullable<EventsSourceConfig['baseline']>
+export type BaselineConfig = NonNullable<EventsSourceConfig['baseline']>
 
-const TIMEOUT_MS = 3_600_000
+const COMMAND_TIMEOUT_MS = 3_600_000
 
-export interface Question {
+export interface CheckCommand {
   run: readonly string[]
   cwd?: string
   timeoutMs?: number
 }
 
 /** Runs a user's command with `PG*` and `DATABASE_URL` pointing to the database. Throws if it fails or times out. */
-export async function ask(
-  { run: [program = '', ...args], cwd, timeoutMs = TIMEOUT_MS }: Question,
+export async function runCheckCommand(
+  { run: [program = '', ...args], cwd, timeoutMs = COMMAND_TIMEOUT_MS }: CheckCommand,
   connection: string,
   signal: AbortSignal,
 ): Promise<void> {
-  const env = { ...pgEnvironment(connection), DATABASE_URL: urlOf(connection) }
+  const env = { ...pgEnvironment(connection), DATABASE_URL: formatDatabaseUrl(connection) }
   await run({ program, args, env, ...(cwd !== undefined && { cwd }) }, { signal, timeoutMs })
 }
 
-export const baselineQuestion = (baseline: Baseline): Question => ({
+export const baselineCommand = (baseline: BaselineConfig): CheckCommand => ({
   run: baseline.run,
   cwd: baseline.in,
-  timeoutMs: seconds(baseline.timeout) * 1000,
+  timeoutMs: parseDurationSeconds(baseline.timeout) * 1000,
 })
 
 /** Runs the command, and reports a failure as a failed check instead of throwing. */
-export async function asAssertion(name: string, question: Question, connection: string, signal: AbortSignal): Promise<Assertion> {
-  const expected = `${question.run.join(' ')} exits 0`
+export async function checkCommand(
+  name: string,
+  command: CheckCommand,
+  connection: string,
+  signal: AbortSignal,
+): Promise<VerificationCheck> {
+  const expected = `${command.run.join(' ')} exits 0`
   try {
-    await ask(question, connection, signal)
+    await runCheckCommand(command, connection, signal)
     return { name, ok: true, expected, actual: expected }
   } catch (error) {
     if (signal.aborted) throw error
@@ -44,8 +49,8 @@ export async function asAssertion(name: string, question: Question, connection: 
 }
 
 /** Omits the password, which is passed in `PGPASSWORD`. */
-function urlOf(connection: string): string {
+function formatDatabaseUrl(connection: string): string {
   const { user = '', host = '', hostaddr, port = '5432', dbname = '' } = parseConnection(connection)
-  const words = new URLSearchParams({ host: hostaddr ?? host, port, user })
-  return `postgresql:///${encodeURIComponent(dbname)}?${words}`
+  const params = new URLSearchParams({ host: hostaddr ?? host, port, user })
+  return `postgresql:///${encodeURIComponent(dbname)}?${params}`
 }

@@ -3,32 +3,32 @@
  * log).
  */
 import { z } from 'zod'
-import { assertionName, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
 import type { WithPrograms } from '../postgres-common/programs.ts'
 import { type LogicalSourceConfig, logicalSource } from '../postgres-logical/config.ts'
-import { postgresSource } from '../postgres-common/config.ts'
+import { postgresSourceFields } from '../postgres-common/config.ts'
 
-const WORD = '[a-z_][a-z0-9_]*'
-const word = z.string().regex(new RegExp(`^${WORD}$`), 'use lower case letters, digits and "_", like global_seq')
+const IDENTIFIER = '[a-z_][a-z0-9_]*'
+const identifier = z.string().regex(new RegExp(`^${IDENTIFIER}$`), 'use lower case letters, digits and "_", like global_seq')
 const table = z
   .string()
-  .regex(new RegExp(`^${WORD}\\.${WORD}$`), 'write a table with its schema, in lower case letters, like event_core.event_log')
+  .regex(new RegExp(`^${IDENTIFIER}\\.${IDENTIFIER}$`), 'write a table with its schema, in lower case letters, like event_core.event_log')
 
 const events = z.strictObject({
   table: table.default('event_core.event_log'),
-  sequence: word.default('global_seq').describe('column with the number of each event'),
+  sequence: identifier.default('global_seq').describe('column with the number of each event'),
   outbox: z
     .strictObject({
       table: table.default('event_core.outbox'),
-      sequence: word.default('global_seq').describe('column with the number of the event'),
+      sequence: identifier.default('global_seq').describe('column with the number of the event'),
     })
     .prefault({}),
   watermarks: z
     .strictObject({
       table: table.default('event_core.projector_watermarks'),
-      projector: word.default('projector_name').describe('column with the name of the projector'),
-      sequence: word.default('last_processed_seq').describe('column with the last event that it has processed'),
+      projector: identifier.default('projector_name').describe('column with the name of the projector'),
+      sequence: identifier.default('last_processed_seq').describe('column with the last event that it has processed'),
     })
     .prefault({}),
 })
@@ -44,22 +44,25 @@ export const PARTS = ['database', 'globals', 'plain', 'schema', 'eventlog', 'wat
 /** Schema of a source with `driver: postgres-events`. */
 export const eventsSource = z.strictObject({
   driver: z.literal('postgres-events'),
-  ...postgresSource,
-  schedules: schedulesOf('scheduled'),
+  ...postgresSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
   ignoreDatabases: logicalSource.shape.ignoreDatabases,
   rolePasswords: logicalSource.shape.rolePasswords,
-  verify: verifyWith(
+  verify: buildVerifySchema(
     z.union([
-      z.strictObject({ name: assertionName, sql: z.string().describe('query on the restored database that returns true if all is well') }),
       z.strictObject({
-        name: assertionName,
+        name: checkNameSchema,
+        sql: z.string().describe('query on the restored database that returns true if all is well'),
+      }),
+      z.strictObject({
+        name: checkNameSchema,
         run: command.describe('command with exit code 0 if all is well; PG* and DATABASE_URL point to the restored database'),
       }),
     ]),
   ),
   events: events.prefault({}),
   lenses: z
-    .record(word, lens)
+    .record(identifier, lens)
     .default(Object.fromEntries(['rel', 'sem', 'graph', 'emo'].map((projector) => [`lens_${projector}`, { projector }])))
     .describe('schemas that projectors fill. Each is a part of its own, which can be restored alone'),
   parts: z
@@ -78,10 +81,10 @@ export const eventsSource = z.strictObject({
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('compression level of zstd'),
 })
 export type EventsSourceConfig = z.infer<typeof eventsSource>
-export type ReadyEvents = WithPrograms<EventsSourceConfig>
+export type ResolvedEventsConfig = WithPrograms<EventsSourceConfig>
 
 /** Returns the equivalent postgres-logical configuration. That driver handles everything that is not specific to events. */
-export function logicalOf<C extends EventsSourceConfig>(config: C): LogicalSourceConfig & Pick<C, 'binDir'> {
+export function toLogicalConfig<C extends EventsSourceConfig>(config: C): LogicalSourceConfig & Pick<C, 'binDir'> {
   const { events: _events, lenses: _lenses, baseline: _baseline, parts, verify, ...shared } = config
   const kept = ['database', 'globals', 'plain', 'schema'] as const
   return {

@@ -1,13 +1,13 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { relationsOf } from '../postgres-common/relations.ts'
+import { listRelations } from '../postgres-common/relations.ts'
 import type { EventsSourceConfig } from './config.ts'
-import { recordedLog, sizeOf } from './log.ts'
-import { asText, quoted, tablesIn } from './names.ts'
-import { withoutTriggers } from './triggers.ts'
-import { coherence } from './verify.ts'
-import { recordedWatermark } from './watermarks.ts'
+import { readRecordedLog, readLogSize } from './log.ts'
+import { columnAsText, quoteQualifiedName, filterTablesBySchema } from './names.ts'
+import { buildTriggerToggles } from './triggers.ts'
+import { checkInvariants } from './verify.ts'
+import { readRecordedWatermark } from './watermarks.ts'
 
 /**
  * Checks that the recovery point is known to contain every committed event up to `sequence`.
@@ -25,7 +25,7 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
         next: 'restore it without --to-sequence, or choose a recovery point that Holdfast took',
       },
     )
-  const { max, settled, inFlightNumbers } = recordedLog(manifest)
+  const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
   if (BigInt(sequence) <= settled) return
   const why =
     settled < max
@@ -38,7 +38,7 @@ export function requireSettled(manifest: Manifest, sequence: number): void {
 }
 
 /** A lens that has processed events after the target. It cannot be rewound, so it must be emptied and rebuilt. */
-export interface AheadLens {
+export interface LensAheadOfTarget {
   lens: string
   projector: string
   /** The last processed event. Undefined if the projector has no watermark. */
@@ -46,49 +46,50 @@ export interface AheadLens {
   projection?: string
 }
 
-export function lensesAhead(config: EventsSourceConfig, manifest: Manifest, sequence: number): AheadLens[] {
+export function findLensesAhead(config: EventsSourceConfig, manifest: Manifest, sequence: number): LensAheadOfTarget[] {
   return Object.entries(config.lenses).flatMap(([lens, { projector, projection }]) => {
-    const seen = recordedWatermark(manifest, projector)
-    const ahead = seen === undefined ? rowsIn(lens, manifest) > 0 : seen > BigInt(sequence)
+    const seen = readRecordedWatermark(manifest, projector)
+    const ahead = seen === undefined ? countLensRows(lens, manifest) > 0 : seen > BigInt(sequence)
     return ahead ? [{ lens, projector, ...(seen !== undefined && { seen }), ...(projection !== undefined && { projection }) }] : []
   })
 }
 
-function rowsIn(lens: string, { content }: Manifest): number {
+function countLensRows(lens: string, { content }: Manifest): number {
   const tables = content?.tables ?? {}
-  return tablesIn(lens, Object.keys(tables)).reduce((sum, table) => sum + (tables[table]?.rows ?? 0), 0)
+  return filterTablesBySchema(lens, Object.keys(tables)).reduce((sum, table) => sum + (tables[table]?.rows ?? 0), 0)
 }
 
 /**
  * Rewinds a restored event store to event `sequence` in one transaction: deletes later events and outbox rows, lowers the watermarks, and
  * empties the lenses that are ahead. The SQL sequence is not reset, so event numbers are never reused.
  */
-export async function cutTo(config: EventsSourceConfig, connection: string, manifest: Manifest, sequence: number): Promise<void> {
+export async function rewindToEvent(config: EventsSourceConfig, connection: string, manifest: Manifest, sequence: number): Promise<void> {
   requireSettled(manifest, sequence)
-  const ahead = lensesAhead(config, manifest, sequence)
+  const ahead = findLensesAhead(config, manifest, sequence)
   await withClient(connection, {}, async (client) => {
     await client.query('begin; set local statement_timeout = 0; set local idle_in_transaction_session_timeout = 0')
     const lenses =
       ahead.length > 0
-        ? (await relationsOf(client, { schemas: ahead.map(({ lens }) => `"${lens}"`) })).filter(({ kind }) => kind === 'table')
+        ? (await listRelations(client, { schemas: ahead.map(({ lens }) => `"${lens}"`) })).filter(({ kind }) => kind === 'table')
         : []
     const { events } = config
     const { outbox, watermarks } = events
-    const triggers = await withoutTriggers(client, [
-      ...[events.table, outbox.table, watermarks.table].map(quoted),
+    const triggers = await buildTriggerToggles(client, [
+      ...[events.table, outbox.table, watermarks.table].map(quoteQualifiedName),
       ...lenses.map(({ name }) => name),
     ])
     await client.query(triggers.off)
     try {
       // No CASCADE, which would silently empty other tables that refer to a lens.
       if (lenses.length > 0) await client.query(`truncate ${lenses.map(({ name }) => name).join(', ')}`)
-      const mark = quoted(watermarks.sequence)
-      await client.query(`update ${quoted(watermarks.table)} set ${mark} = 0 where ${asText(watermarks.projector)} = any($1)`, [
-        ahead.map(({ projector }) => projector),
-      ])
-      await client.query(`update ${quoted(watermarks.table)} set ${mark} = $1 where ${mark} > $1`, [sequence])
-      await client.query(`delete from ${quoted(outbox.table)} where ${quoted(outbox.sequence)} > $1`, [sequence])
-      await client.query(`delete from ${quoted(events.table)} where ${quoted(events.sequence)} > $1`, [sequence])
+      const mark = quoteQualifiedName(watermarks.sequence)
+      await client.query(
+        `update ${quoteQualifiedName(watermarks.table)} set ${mark} = 0 where ${columnAsText(watermarks.projector)} = any($1)`,
+        [ahead.map(({ projector }) => projector)],
+      )
+      await client.query(`update ${quoteQualifiedName(watermarks.table)} set ${mark} = $1 where ${mark} > $1`, [sequence])
+      await client.query(`delete from ${quoteQualifiedName(outbox.table)} where ${quoteQualifiedName(outbox.sequence)} > $1`, [sequence])
+      await client.query(`delete from ${quoteQualifiedName(events.table)} where ${quoteQualifiedName(events.sequence)} > $1`, [sequence])
     } catch (error) {
       throw new HoldfastError('SOURCE_UNFIT', `Cannot remove the events after ${sequence}: ${messageOf(error)}`, {
         object: events.table,
@@ -97,19 +98,19 @@ export async function cutTo(config: EventsSourceConfig, connection: string, mani
       })
     }
     await client.query(triggers.on)
-    await requireCoherent(client, config)
+    await requireInvariants(client, config)
     await client.query('commit')
     for (const { name } of lenses) await client.query(`analyze ${name}`)
   })
 }
 
-async function requireCoherent(client: Client, config: EventsSourceConfig): Promise<void> {
-  const { max } = await sizeOf(client, config.events)
-  const red = (await coherence(client, config, max)).filter(({ ok }) => !ok)
-  if (red.length === 0) return
+async function requireInvariants(client: Client, config: EventsSourceConfig): Promise<void> {
+  const { max } = await readLogSize(client, config.events)
+  const failed = (await checkInvariants(client, config, max)).filter(({ ok }) => !ok)
+  if (failed.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',
-    red.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
+    failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
     {
       object: config.events.table,
     },
@@ -117,12 +118,12 @@ async function requireCoherent(client: Client, config: EventsSourceConfig): Prom
 }
 
 /** Returns notes for the operator on which lenses must be rebuilt, and which other projectors had processed the deleted events. */
-export function cutNotes(config: EventsSourceConfig, manifest: Manifest, sequence: number): string[] {
-  const ahead = lensesAhead(config, manifest, sequence)
+export function describeRewind(config: EventsSourceConfig, manifest: Manifest, sequence: number): string[] {
+  const ahead = findLensesAhead(config, manifest, sequence)
   const own = new Set(Object.values(config.lenses).map(({ projector }) => projector))
   const others = Object.keys(manifest.inventory ?? {})
     .flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
-    .filter((projector) => !own.has(projector) && (recordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence))
+    .filter((projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence))
   return [
     ...ahead.map(
       ({ lens, projector, seen, projection }) =>

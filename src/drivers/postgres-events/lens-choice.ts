@@ -1,15 +1,15 @@
 /** Validates the selected lenses of a recovery point, and loads them with their watermarks into the live database in one transaction. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { RestoreChoice } from '../driver.ts'
+import type { DriverRestoreOptions } from '../driver.ts'
 import type { Client } from '../postgres-common/connect.ts'
-import { relationsOf } from '../postgres-common/relations.ts'
+import { listRelations } from '../postgres-common/relations.ts'
 import type { EventsSourceConfig } from './config.ts'
-import { sizeOf } from './log.ts'
-import { tablesIn } from './names.ts'
-import { recordedWatermark } from './watermarks.ts'
+import { readLogSize } from './log.ts'
+import { filterTablesBySchema } from './names.ts'
+import { readRecordedWatermark } from './watermarks.ts'
 
-export type Mode = NonNullable<RestoreChoice['mode']>
+export type LensRestoreMode = NonNullable<DriverRestoreOptions['mode']>
 
 export interface LensTable {
   /** Qualified name, quoted for SQL. */
@@ -17,7 +17,7 @@ export interface LensTable {
   key?: { constraint: string; columns: string[] }
 }
 
-export interface ChosenLens {
+export interface SelectedLens {
   lens: string
   projector: string
   artifact: Artifact
@@ -32,18 +32,18 @@ export interface ChosenLens {
  * @throws INPUT_INVALID if a lens is not configured.
  * @throws SOURCE_UNFIT if the recovery point lacks the lens, or the live database lacks its tables.
  */
-export async function chooseLenses(
+export async function selectLenses(
   client: Client,
   config: EventsSourceConfig,
   manifest: Manifest,
   parts: readonly string[],
-): Promise<ChosenLens[]> {
-  const chosen: ChosenLens[] = []
-  for (const lens of new Set(parts)) chosen.push(await chooseLens(client, config, manifest, lens))
+): Promise<SelectedLens[]> {
+  const chosen: SelectedLens[] = []
+  for (const lens of new Set(parts)) chosen.push(await selectLens(client, config, manifest, lens))
   return chosen
 }
 
-async function chooseLens(client: Client, config: EventsSourceConfig, manifest: Manifest, lens: string): Promise<ChosenLens> {
+async function selectLens(client: Client, config: EventsSourceConfig, manifest: Manifest, lens: string): Promise<SelectedLens> {
   const object = `${manifest.source}/${manifest.id}`
   const projector = config.lenses[lens]?.projector
   if (projector === undefined)
@@ -57,8 +57,10 @@ async function chooseLens(client: Client, config: EventsSourceConfig, manifest: 
       object,
       next: 'choose another recovery point, or rebuild the lens from the events',
     })
-  const relations = await relationsOf(client, { schemas: [`"${lens}"`] })
-  const missing = tablesIn(lens, Object.keys(manifest.content?.tables ?? {})).filter((name) => !relations.some((one) => one.name === name))
+  const relations = await listRelations(client, { schemas: [`"${lens}"`] })
+  const missing = filterTablesBySchema(lens, Object.keys(manifest.content?.tables ?? {})).filter(
+    (name) => !relations.some((one) => one.name === name),
+  )
   if (relations.length === 0 || missing.length > 0)
     throw new HoldfastError(
       'SOURCE_UNFIT',
@@ -70,11 +72,11 @@ async function chooseLens(client: Client, config: EventsSourceConfig, manifest: 
     )
   const tables: LensTable[] = []
   for (const { name, kind } of relations.toSorted((a, b) => (a.name < b.name ? -1 : 1)))
-    if (kind === 'table') tables.push({ name, ...(await keyOf(client, name)) })
+    if (kind === 'table') tables.push({ name, ...(await findPrimaryKey(client, name)) })
   return { lens, projector, artifact, tables, views: relations.filter(({ kind }) => kind !== 'table').map(({ name }) => name) }
 }
 
-async function keyOf(client: Client, table: string): Promise<Pick<LensTable, 'key'>> {
+async function findPrimaryKey(client: Client, table: string): Promise<Pick<LensTable, 'key'>> {
   const { rows } = await client.query<{ constraint: string; columns: string[] }>(
     `select quote_ident(c.conname) as constraint, array(select quote_ident(a.attname) from unnest(c.conkey) k join pg_attribute a on (a.attrelid, a.attnum) = (c.conrelid, k)) as columns
      from pg_constraint c where c.conrelid = $1::regclass and c.contype = 'p'`,
@@ -92,25 +94,26 @@ export async function requireLoadable(
   client: Client,
   config: EventsSourceConfig,
   manifest: Manifest,
-  lenses: readonly ChosenLens[],
-  mode: Mode,
+  lenses: readonly SelectedLens[],
+  mode: LensRestoreMode,
 ): Promise<void> {
   const tables = lenses.flatMap((lens) => lens.tables)
   if (mode === 'empty') {
     const full: string[] = []
     for (const { name } of tables) if ((await client.query(`select from ${name} limit 1`)).rowCount) full.push(name)
-    if (full.length > 0) throw unfit(lenses, `not empty: ${full.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
+    if (full.length > 0)
+      throw unloadableError(lenses, `not empty: ${full.join(', ')}`, 'choose --mode replace or upsert, or empty them first')
   }
   const keyless = tables.filter(({ key }) => !key).map(({ name }) => name)
   if (mode === 'upsert' && keyless.length > 0)
-    throw unfit(lenses, `without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
-  const referring = mode === 'replace' ? await referringFrom(client, tables) : []
-  if (referring.length > 0) throw unfit(lenses, `other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
-  const { max } = await sizeOf(client, config.events)
+    throw unloadableError(lenses, `without a primary key: ${keyless.join(', ')}`, 'choose --mode replace or empty')
+  const referring = mode === 'replace' ? await listIncomingForeignKeys(client, tables) : []
+  if (referring.length > 0) throw unloadableError(lenses, `other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
+  const { max } = await readLogSize(client, config.events)
   for (const { lens, projector } of lenses) {
-    const seen = recordedWatermark(manifest, projector)
+    const seen = readRecordedWatermark(manifest, projector)
     if (seen !== undefined && seen > max)
-      throw unfit(
+      throw unloadableError(
         lenses,
         `${lens} has processed events up to ${seen}, but the live log ends at ${max}`,
         'choose an earlier recovery point, or rebuild the lens from the events',
@@ -118,12 +121,12 @@ export async function requireLoadable(
   }
 }
 
-function unfit(lenses: readonly ChosenLens[], message: string, next: string): HoldfastError {
+function unloadableError(lenses: readonly SelectedLens[], message: string, next: string): HoldfastError {
   return new HoldfastError('SOURCE_UNFIT', message, { object: lenses.map(({ lens }) => lens).join(', '), next })
 }
 
 /** Lists foreign keys from other tables to `tables`. Truncating with CASCADE would silently empty those other tables. */
-async function referringFrom(client: Client, tables: readonly LensTable[]): Promise<string[]> {
+async function listIncomingForeignKeys(client: Client, tables: readonly LensTable[]): Promise<string[]> {
   const { rows } = await client.query<{ one: string }>(
     `select distinct format('%s by %s', c.confrelid::regclass, c.conrelid::regclass) as one from pg_constraint c
      where c.contype = 'f' and c.confrelid = any($1::regclass[]::oid[]) and c.conrelid <> all($1::regclass[]::oid[])`,

@@ -3,7 +3,7 @@ import type { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 
 /** Controls how the rows and sequences of a dump are loaded. Each method returns SQL. */
-export interface Rows {
+export interface CopyHooks {
   /** The target of COPY: the table itself, or a temporary table. */
   into(table: string): string
   /** Statements to run before the COPY. */
@@ -25,14 +25,18 @@ const NEWLINE = 10
  *
  * @throws INTEGRITY if the dump has rows of an unexpected table or is truncated.
  */
-export async function* rowsOf(part: Readable, expected: ReadonlySet<string>, rows: Rows): AsyncGenerator<string | Buffer> {
+export async function* generateCopyStatements(
+  part: Readable,
+  expected: ReadonlySet<string>,
+  hooks: CopyHooks,
+): AsyncGenerator<string | Buffer> {
   const sequences: string[] = []
   let copying: { table: string; columns: string } | undefined
-  for await (const line of linesOf(part)) {
+  for await (const line of splitLines(part)) {
     if (copying) {
       yield line
-      if (line.equals(END)) {
-        yield `${rows.after(copying.table, copying.columns)}\n`
+      if (line.equals(END_OF_DATA)) {
+        yield `${hooks.after(copying.table, copying.columns)}\n`
         copying = undefined
       }
       continue
@@ -43,20 +47,20 @@ export async function* rowsOf(part: Readable, expected: ReadonlySet<string>, row
     if (table !== undefined) {
       if (!expected.has(table))
         throw new HoldfastError('INTEGRITY', `the part has rows of ${table}, which the manifest does not list`, { object: table })
-      yield `${rows.before(table)}\ncopy ${rows.into(table)} ${columns} from stdin;\n`
+      yield `${hooks.before(table)}\ncopy ${hooks.into(table)} ${columns} from stdin;\n`
       copying = { table, columns }
     }
     const [, name, value, called] = SEQUENCE.exec(text) ?? []
-    if (name !== undefined) sequences.push(rows.sequence(name, value ?? '', called ?? ''))
+    if (name !== undefined) sequences.push(hooks.sequence(name, value ?? '', called ?? ''))
   }
   if (copying) throw new HoldfastError('INTEGRITY', `the part is cut off within the rows of ${copying.table}`, { object: copying.table })
   for (const statement of sequences) yield `${statement}\n`
 }
 
-const END = Buffer.from('\\.\n')
+const END_OF_DATA = Buffer.from('\\.\n')
 
 /** Yields the lines of a stream, including their newlines. */
-export async function* linesOf(part: Readable): AsyncGenerator<Buffer> {
+export async function* splitLines(part: Readable): AsyncGenerator<Buffer> {
   let rest: Buffer[] = []
   for await (const chunk of part as AsyncIterable<Buffer>) {
     let from = 0

@@ -1,30 +1,30 @@
 /** Read-only checks that an event store can be backed up and matches its configuration. */
-import type { DriverContext, Preflight } from '../driver.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { preflight as preflightLogical } from '../postgres-logical/preflight.ts'
-import { type EventsSourceConfig, logicalOf, type ReadyEvents } from './config.ts'
-import { sequenceOf } from './horizon.ts'
-import { quoted } from './names.ts'
+import { preflightDatabase as preflightLogical } from '../postgres-logical/preflight.ts'
+import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
+import { findEventSequence } from './horizon.ts'
+import { quoteQualifiedName } from './names.ts'
 
-type Found = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
-export async function preflight(config: ReadyEvents, connection: string, context: DriverContext): Promise<Preflight> {
-  const found = await preflightLogical(logicalOf(config), connection, context)
+export async function preflight(config: ResolvedEventsConfig, connection: string, context: DriverContext): Promise<PreflightResult> {
+  const found = await preflightLogical(toLogicalConfig(config), connection, context)
   const own = await withClient(connection, {}, async (client) => [
-    wholeFinding(config),
-    ...(await eventFindings(client, config)),
-    await lensFinding(client, config),
+    checkParts(config),
+    ...(await checkEventTables(client, config)),
+    await checkLensSchemas(client, config),
   ])
   return { ...found, findings: [...found.findings.filter(({ name }) => name !== 'parts'), ...own] }
 }
 
-function wholeFinding({ parts }: EventsSourceConfig): Found {
+function checkParts({ parts }: EventsSourceConfig): PreflightCheck {
   const ok = parts.includes('database') || parts.includes('plain')
   const detail = ok ? parts.join(', ') : `${parts.join(', ')} cannot be restored alone`
   return { name: 'parts', ok, required: true, detail, next: 'add database, or plain, to the parts of the source' }
 }
 
-async function eventFindings(client: Client, { events }: EventsSourceConfig): Promise<Found[]> {
+async function checkEventTables(client: Client, { events }: EventsSourceConfig): Promise<PreflightCheck[]> {
   const { outbox, watermarks } = events
   const wanted: [string, string[]][] = [
     [events.table, [events.sequence]],
@@ -34,26 +34,26 @@ async function eventFindings(client: Client, { events }: EventsSourceConfig): Pr
   const missing: string[] = []
   for (const [table, columns] of wanted)
     for (const column of columns) if (!(await hasColumn(client, table, column))) missing.push(`${table}.${column}`)
-  const tables: Found = {
+  const tables: PreflightCheck = {
     name: 'events',
     ok: missing.length === 0,
     required: true,
     detail: missing.length === 0 ? wanted.map(([table]) => table).join(', ') : `there is no ${missing.join(', ')}`,
     next: 'correct events of the source in holdfast.yaml',
   }
-  return missing.length > 0 ? [tables] : [tables, await sequenceFinding(client, events)]
+  return missing.length > 0 ? [tables] : [tables, await checkEventSequence(client, events)]
 }
 
 async function hasColumn(client: Client, table: string, column: string): Promise<boolean> {
   const { rowCount } = await client.query(
     'select from pg_attribute where attrelid = to_regclass($1) and attname = $2 and attnum > 0 and not attisdropped',
-    [quoted(table), column],
+    [quoteQualifiedName(table), column],
   )
   return rowCount === 1
 }
 
-async function sequenceFinding(client: Client, events: EventsSourceConfig['events']): Promise<Found> {
-  const sequence = await sequenceOf(client, events)
+async function checkEventSequence(client: Client, events: EventsSourceConfig['events']): Promise<PreflightCheck> {
+  const sequence = await findEventSequence(client, events)
   const ok = sequence?.cache === '1' && sequence.increment === '1'
   return {
     name: 'sequence',
@@ -67,7 +67,7 @@ async function sequenceFinding(client: Client, events: EventsSourceConfig['event
   }
 }
 
-async function lensFinding(client: Client, { lenses }: EventsSourceConfig): Promise<Found> {
+async function checkLensSchemas(client: Client, { lenses }: EventsSourceConfig): Promise<PreflightCheck> {
   const { rows } = await client.query<{ lens: string }>(
     'select lens from unnest($1::text[]) lens where not exists (select from pg_namespace where nspname = lens)',
     [Object.keys(lenses)],

@@ -1,46 +1,46 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { ArtifactSource, DriverContext, Restored, RestoreChoice, RestoreTarget } from '../driver.ts'
+import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
 import { destroyInstance } from '../postgres-common/instance.ts'
 import { restoreScratch } from '../postgres-logical/restore.ts'
-import { logicalOf, type ReadyEvents } from './config.ts'
-import { cutNotes, cutTo, requireSettled } from './cut.ts'
-import { recordedLog } from './log.ts'
+import { toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
+import { describeRewind, rewindToEvent, requireSettled } from './cut.ts'
+import { readRecordedLog } from './log.ts'
 
-export interface Options {
+export interface EventsRestoreOptions {
   dir: string
-  to?: RestoreTarget
-  choice?: RestoreChoice
+  to?: ReplayStopTarget
+  choice?: DriverRestoreOptions
 }
 
 export async function restore(
-  config: ReadyEvents,
+  config: ResolvedEventsConfig,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, to, choice = {} }: Options,
-): Promise<Restored> {
+  { dir, to, choice = {} }: EventsRestoreOptions,
+): Promise<RestoreOutput> {
   if (choice.parts || choice.mode)
     throw new HoldfastError('INPUT_INVALID', '--part and --mode need --in-place: a new instance gets the whole recovery point', {
       object: choice.parts ? 'parts' : 'mode',
       next: 'add --in-place, or leave them out',
     })
-  const sequence = to ? sequenceIn(to) : choice.toSequence
+  const sequence = to ? requireTargetSequence(to) : choice.toSequence
   if (sequence !== undefined) requireSettled(manifest, sequence)
-  const restored = await restoreScratch(logicalOf(config), context, manifest, source, { dir })
+  const restored = await restoreScratch(toLogicalConfig(config), context, manifest, source, { dir })
   if (sequence === undefined) return restored
   try {
     context.onProgress({ phase: 'cut' })
-    await cutTo(config, restored.target.connection, manifest, sequence)
+    await rewindToEvent(config, restored.target.connection, manifest, sequence)
   } catch (error) {
     await destroyInstance(dir)
     throw error
   }
-  return { ...restored, stoppedAt: { sequence: String(sequence), paused: false }, notes: cutNotes(config, manifest, sequence) }
+  return { ...restored, stoppedAt: { sequence: String(sequence), paused: false }, notes: describeRewind(config, manifest, sequence) }
 }
 
-function sequenceIn(target: RestoreTarget): number {
+function requireTargetSequence(target: ReplayStopTarget): number {
   if (target.sequence !== undefined) return target.sequence
   const given = Object.keys(target).filter((key) => key !== 'timeline')
   throw new HoldfastError(
@@ -59,10 +59,13 @@ function sequenceIn(target: RestoreTarget): number {
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
-export function plan(target: RestoreTarget, manifests: readonly Manifest[]): { label: string; timeline: number; pointId: string } {
-  const sequence = sequenceIn(target)
+export function planEventRecovery(
+  target: ReplayStopTarget,
+  manifests: readonly Manifest[],
+): { label: string; timeline: number; pointId: string } {
+  const sequence = requireTargetSequence(target)
   const points = manifests.filter(({ inventory }) => inventory?.['event log']).toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))
-  const first = points.find((manifest) => recordedLog(manifest).settled >= BigInt(sequence))
+  const first = points.find((manifest) => readRecordedLog(manifest).settled >= BigInt(sequence))
   if (first) return { label: first.id, timeline: 1, pointId: first.id }
   const newest = points.at(-1)
   if (!newest)

@@ -2,51 +2,60 @@
 import { stat } from 'node:fs/promises'
 import { basename } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { filesBelow, isOfFile } from '../common/files-below.ts'
-import { takenAt } from '../common/taken-at.ts'
-import type { Adoption, ArtifactSink, Captured, DriverContext, FoundBackup, FoundBackups } from '../driver.ts'
+import { listImportFiles, isSystemCallError } from '../common/files-below.ts'
+import { inferBackupTime } from '../common/taken-at.ts'
+import type { BackupImporter, ArtifactSink, BackupOutput, DriverContext, ImportableBackup, ImportScanResult } from '../driver.ts'
 import { parseConnection, withClient } from '../postgres-common/connect.ts'
 import type { LogicalSourceConfig } from './config.ts'
-import { type Dump, inspect, type Inspected, NoDump, plainBytes } from './dump-file.ts'
-import { readyToRead } from './programs.ts'
-import { factsOf, recorded, type RecordedDatabase, type RecordedSource } from './facts.ts'
+import { type DumpFile, inspectDumpFile, type InspectedDump, NotImportableError, openDumpStream } from './dump-file.ts'
+import { resolveNewestPrograms } from './programs.ts'
+import { readDatabaseInfo, toRecordedDatabase, type RecordedDatabase, type RecordedSource } from './facts.ts'
 
 /** Additional rules from a driver that builds on this driver. */
-interface Wanted {
+interface DumpImportRules {
   /** Tables that a dump must contain to belong to this source. */
   tables: readonly string[]
   warnings: readonly string[]
 }
-interface Adopting extends Wanted {
+interface ImportContext extends DumpImportRules {
   config: LogicalSourceConfig
   connection: string
 }
 
 /** Creates the importer for dump files. Archives are stored unchanged, and gzipped scripts are decompressed. */
-export function createAdoption(config: LogicalSourceConfig, connection: string, wanted: Wanted = { tables: [], warnings: [] }): Adoption {
-  const on = { config, connection, ...wanted }
+export function createDumpImporter(
+  config: LogicalSourceConfig,
+  connection: string,
+  rules: DumpImportRules = { tables: [], warnings: [] },
+): BackupImporter {
+  const importer = { config, connection, ...rules }
   return {
-    find: (context, from, known) => find(on, context, from, known),
-    take: (context, backup, _, sink) => take(on, context, backup, sink),
+    find: (context, from, known) => scanDumps(importer, context, from, known),
+    take: (context, backup, _, sink) => importDump(importer, context, backup, sink),
   }
 }
 
-async function find(on: Adopting, context: DriverContext, from: readonly string[], known: ReadonlySet<string>): Promise<FoundBackups> {
-  const found: FoundBackups = { backups: [], already: 0, left: [] }
+async function scanDumps(
+  importer: ImportContext,
+  context: DriverContext,
+  from: readonly string[],
+  known: ReadonlySet<string>,
+): Promise<ImportScanResult> {
+  const found: ImportScanResult = { backups: [], already: 0, left: [] }
   const seen = new Set(known)
-  const reading = await readyToRead(on.config)
-  for (const file of await filesBelow(from)) {
+  const reading = await resolveNewestPrograms(importer.config)
+  for (const file of await listImportFiles(from)) {
     context.onProgress({ phase: `check ${basename(file)}` })
     try {
-      const dump = await inspect(reading, file, context, seen)
+      const dump = await inspectDumpFile(reading, file, context, seen)
       if (dump === 'known') {
         found.already += 1
         continue
       }
       seen.add(dump.origin)
-      found.backups.push(await describe(on, file, dump))
+      found.backups.push(await describeDump(importer, file, dump))
     } catch (error) {
-      found.left.push(leftFor(error, file, context))
+      found.left.push(toSkippedFile(error, file, context))
     }
   }
   found.backups.sort((a, b) => Date.parse(a.createdAt) - Date.parse(b.createdAt))
@@ -54,25 +63,25 @@ async function find(on: Adopting, context: DriverContext, from: readonly string[
 }
 
 /** Reports a problem with one file as a skipped file. Rethrows any other error, which ends the scan. */
-function leftFor(error: unknown, file: string, { signal }: DriverContext): FoundBackups['left'][number] {
+function toSkippedFile(error: unknown, file: string, { signal }: DriverContext): ImportScanResult['left'][number] {
   if (signal.aborted) throw error
-  if (error instanceof NoDump) return { from: file, why: error.message, broken: error.broken }
-  if (isOfFile(error) || (error instanceof HoldfastError && error.code === 'PROCESS_FAILED'))
+  if (error instanceof NotImportableError) return { from: file, why: error.message, broken: error.broken }
+  if (isSystemCallError(error) || (error instanceof HoldfastError && error.code === 'PROCESS_FAILED'))
     return { from: file, why: messageOf(error), broken: true }
   throw error
 }
 
-async function describe(on: Adopting, file: string, { origin, dump, script }: Inspected): Promise<FoundBackup> {
-  const { connection, tables, warnings } = on
+async function describeDump(importer: ImportContext, file: string, { origin, dump, script }: InspectedDump): Promise<ImportableBackup> {
+  const { connection, tables, warnings } = importer
   const { dbname, user } = parseConnection(connection)
   const own = dbname ?? user ?? 'postgres'
   if (dump.database !== undefined && dump.database !== own)
-    throw new NoDump(`it is a dump of the database ${dump.database}, but this source is ${own}`)
+    throw new NotImportableError(`it is a dump of the database ${dump.database}, but this source is ${own}`)
   const missing = tables.filter((table) => !script.made.has(table))
-  if (missing.length > 0) throw new NoDump(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
+  if (missing.length > 0) throw new NotImportableError(`it is not a dump of this source: it lacks ${missing.join(', ')}`)
   const { mtime } = await stat(file)
-  const taken = takenAt({ name: basename(file), recorded: dump.recorded, modified: mtime })
-  if (!taken) throw new NoDump('its time is in the future: set the right one with touch -d')
+  const taken = inferBackupTime({ name: basename(file), recorded: dump.recorded, modified: mtime })
+  if (!taken) throw new NotImportableError('its time is in the future: set the right one with touch -d')
   const createdAt = taken.at.toISOString()
   return {
     origin,
@@ -93,22 +102,22 @@ async function describe(on: Adopting, file: string, { origin, dump, script }: In
   }
 }
 
-async function take(
-  on: Adopting,
+async function importDump(
+  importer: ImportContext,
   context: DriverContext,
-  backup: FoundBackup,
+  backup: ImportableBackup,
   sink: ArtifactSink,
-): Promise<Captured & { versions: Record<string, string> }> {
+): Promise<BackupOutput & { versions: Record<string, string> }> {
   const { from } = backup
-  const found = await inspect(await readyToRead(on.config), from, context, new Set())
-  if (found === 'known' || found.origin !== backup.origin) throw changed(from)
+  const found = await inspectDumpFile(await resolveNewestPrograms(importer.config), from, context, new Set())
+  if (found === 'known' || found.origin !== backup.origin) throw fileChangedError(from)
   const { dump, script } = found
-  const opened = plainBytes(from, dump, context.signal)
+  const opened = openDumpStream(from, dump, context.signal)
   const artifact = await sink
     .storeStream({ part: dump.role, role: dump.role, required: true, stream: opened.stream })
     .finally(() => opened.stop())
-  if (artifact.contentBlake3 !== backup.origin) throw changed(from)
-  const database = await databaseOf(on, found)
+  if (artifact.contentBlake3 !== backup.origin) throw fileChangedError(from)
+  const database = await resolveDatabaseProperties(importer, found)
   const source: RecordedSource = { database, selection: {} }
   return {
     artifacts: [artifact],
@@ -124,7 +133,7 @@ async function take(
   }
 }
 
-function changed(file: string): HoldfastError {
+function fileChangedError(file: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `Cannot import ${file}: it changed while it was read`, {
     object: file,
     next: 'wait until nobody writes to it, then start the import again',
@@ -132,27 +141,27 @@ function changed(file: string): HoldfastError {
 }
 
 /** An archive records how its database was created. A script does not, so the current properties of the source database are used. */
-async function databaseOf({ connection }: Adopting, { dump, script }: Inspected): Promise<RecordedDatabase> {
+async function resolveDatabaseProperties({ connection }: ImportContext, { dump, script }: InspectedDump): Promise<RecordedDatabase> {
   const { bytes, roles, owner } = script
-  const named = dump.database === undefined ? undefined : madeAs(dump, script.createDatabase ?? '')
-  const known = named ?? recorded(await withClient(connection, {}, factsOf))
+  const named = dump.database === undefined ? undefined : parseCreateDatabase(dump, script.createDatabase ?? '')
+  const known = named ?? toRecordedDatabase(await withClient(connection, {}, readDatabaseInfo))
   const everyRole = new Set([...roles, owner ?? known.owner])
   return { ...known, owner: owner ?? known.owner, bytes, roles: [...everyRole].filter((role) => role !== '').sort() }
 }
 
-function madeAs({ database = '' }: Dump, statement: string): RecordedDatabase {
-  const word = (name: string) =>
+function parseCreateDatabase({ database = '' }: DumpFile, statement: string): RecordedDatabase {
+  const option = (name: string) =>
     new RegExp(` ${name} = (?:'((?:[^']|'')*)'|(\\w+))`).exec(statement)?.slice(1).find(Boolean)?.replaceAll("''", "'")
-  const locale = word('LOCALE') ?? 'C'
+  const locale = option('LOCALE') ?? 'C'
   return {
     name: database,
     owner: '',
-    encoding: word('ENCODING') ?? 'UTF8',
-    collate: word('LC_COLLATE') ?? locale,
-    ctype: word('LC_CTYPE') ?? locale,
-    provider: { icu: 'i', builtin: 'b' }[word('LOCALE_PROVIDER') ?? ''] ?? 'c',
-    icuLocale: word('ICU_LOCALE') ?? word('BUILTIN_LOCALE') ?? null,
-    icuRules: word('ICU_RULES') ?? null,
+    encoding: option('ENCODING') ?? 'UTF8',
+    collate: option('LC_COLLATE') ?? locale,
+    ctype: option('LC_CTYPE') ?? locale,
+    provider: { icu: 'i', builtin: 'b' }[option('LOCALE_PROVIDER') ?? ''] ?? 'c',
+    icuLocale: option('ICU_LOCALE') ?? option('BUILTIN_LOCALE') ?? null,
+    icuRules: option('ICU_RULES') ?? null,
     bytes: 0,
     bootstrapRole: 'postgres',
     roles: [],

@@ -1,21 +1,21 @@
 import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
 import { join } from 'node:path'
 import { RowDigest } from '../postgres-common/row-digest.ts'
-import { measureObjects, type Measured, namedTables } from './archive.ts'
-import { type Entry, readHead } from './archive-head.ts'
-import { definitionsOf } from './definitions.ts'
+import { createLargeObjectDigest, type DumpStats, groupDigestsByTable } from './archive.ts'
+import { type TocEntry, createTocParser } from './archive-head.ts'
+import { measureSchema } from './definitions.ts'
 
-const CHUNK = 1024 * 1024
+const READ_CHUNK_BYTES = 1024 * 1024
 
 /** Measures a dump in the directory format, which has a table of contents and one file per table. */
-export function measureFolder(folder: string, onContents: (entries: readonly Entry[]) => void): Measured {
-  const head = readHead(() => {})
+export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
+  const head = createTocParser(() => {})
   if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
   const contents = head.entries
   onContents(contents)
-  const buffer = Buffer.from(new ArrayBuffer(CHUNK))
+  const buffer = Buffer.from(new ArrayBuffer(READ_CHUNK_BYTES))
   const tables = new Map<number, RowDigest>()
-  const objects = measureObjects()
+  const objects = createLargeObjectDigest()
   let bytes = 0
   const readFile = (name: string, use: (chunk: Buffer) => void): void => {
     const file = openSync(join(folder, name), 'r')
@@ -43,5 +43,5 @@ export function measureFolder(folder: string, onContents: (entries: readonly Ent
       objects.end()
     }
   }
-  return { ...definitionsOf(contents), tables: namedTables(contents, tables), largeObjects: objects.all(), bytes }
+  return { ...measureSchema(contents), tables: groupDigestsByTable(contents, tables), largeObjects: objects.all(), bytes }
 }

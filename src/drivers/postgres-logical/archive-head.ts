@@ -4,14 +4,14 @@
  * Supports formats 1.14 to 1.16 (PostgreSQL 12 to 18). Later formats are parsed like 1.16.
  */
 import { isUtf8 } from 'node:buffer'
-import { identifier } from '../postgres-common/sql.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
 
-export type Section = 'pre-data' | 'data' | 'post-data'
+export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
 /** Sections by their numeric code in an archive. */
-const SECTIONS: Record<number, Section> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
+const SECTIONS: Record<number, ArchiveSection> = { 2: 'pre-data', 3: 'data', 4: 'post-data' }
 
 /** One object or data item in the table of contents. */
-export interface Entry {
+export interface TocEntry {
   id: number
   /** The object's OID in the source database. For table data, the OID of the table. */
   oid: number
@@ -31,7 +31,7 @@ export interface Entry {
   /**
    * A comment or ACL inherits the section of the preceding entry. Entries parsed from a script have no `section`, `drop` or `tablespace`.
    */
-  section?: Section
+  section?: ArchiveSection
   /** The DROP statement. */
   drop?: string
   /** Empty for the database's default tablespace. */
@@ -39,80 +39,81 @@ export interface Entry {
 }
 
 /** Returns the entry's name as `"schema"."name"`. */
-export const sqlNameOf = ({ schema, name }: Entry): string => `${identifier(schema)}.${identifier(name)}`
+export const qualifiedEntryName = ({ schema, name }: TocEntry): string => `${quoteIdentifier(schema)}.${quoteIdentifier(name)}`
 
 /** Returns the table name and column list of a COPY statement, as SQL. */
-export function copyTarget(copy: string): { name: string; columns: string } {
-  const [, name, columns = ''] = COPIED.exec(copy) ?? []
+export function parseCopyTarget(copy: string): { name: string; columns: string } {
+  const [, name, columns = ''] = COPY_TARGET.exec(copy) ?? []
   if (name === undefined) throw new Error(`the archive loads rows in an unknown way: ${copy}`)
   return { name, columns }
 }
 
-const COPIED = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
+const COPY_TARGET = /^COPY ((?:"(?:[^"]|"")+"|[^\s".]+)\.(?:"(?:[^"]|"")+"|[^\s".]+)) (?:\(([\s\S]*)\) )?/
 
 /** True for table data dumped with `--inserts`. Unlike COPY, such a load can partly succeed. */
-export const hasInserts = ({ copy }: Entry): boolean => copy === ''
+export const hasInserts = ({ copy }: TocEntry): boolean => copy === ''
 
 /** Returns the SQL name of the table that the entry's rows are loaded into. */
-export const targetOf = (entry: Entry): string => (hasInserts(entry) ? sqlNameOf(entry) : copyTarget(entry.copy).name)
+export const loadTargetName = (entry: TocEntry): string =>
+  hasInserts(entry) ? qualifiedEntryName(entry) : parseCopyTarget(entry.copy).name
 
 /** False for a partition that is loaded through its parent table, together with the other partitions. */
-export const isLoadedDirectly = (entry: Entry): boolean => unquoted(targetOf(entry)) === unquoted(sqlNameOf(entry))
+export const isLoadedDirectly = (entry: TocEntry): boolean => unquoted(loadTargetName(entry)) === unquoted(qualifiedEntryName(entry))
 const unquoted = (name: string): string => name.replaceAll('"', '')
 
 /** The directory format uses the format code of tar, because both have the same files. */
 const FORMATS = { custom: 1, directory: 3 } as const
 
 /** Thrown when the buffered bytes end inside a value. The parser then waits for the next chunk. */
-class Short extends Error {}
-const SHORT = new Short()
+class NeedMoreBytes extends Error {}
+const NEED_MORE_BYTES = new NeedMoreBytes()
 
-export class UnknownArchive extends Error {}
+export class UnknownArchiveError extends Error {}
 
 /** An archive stores an integer as a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
 
-export interface Head {
+export interface TocParser {
   /**
    * Parses the next chunk. Returns the parsed and patched bytes as `head`. Once the TOC is complete, `rest` has the bytes that follow it.
    */
   take(chunk: Buffer): { head: Buffer; rest?: Buffer }
-  entries: Entry[]
+  entries: TocEntry[]
   /** True if pg_dump compressed the data. */
   compressed(): boolean
 }
 
 /** Patches the SQL of an entry in place. It cannot change the length. */
-export type Correct = (sql: Buffer, kind: string) => void
+export type PatchSql = (sql: Buffer, kind: string) => void
 
 /** Returns the file offset of an entry's data, or undefined if the data is absent. Offsets let pg_restore seek instead of scanning. */
-export type PlaceOf = (id: number) => number | undefined
+export type DataOffsetLookup = (id: number) => number | undefined
 
 /**
  * Creates a streaming parser for the header and TOC. It modifies the input buffers to apply `patch` and the data offsets. Its `take` method
  * throws `UnknownArchiveError` for an unsupported format.
  */
-export function readHead(correct: Correct, placeOf: PlaceOf = () => undefined): Head {
-  const entries: Entry[] = []
+export function createTocParser(patch: PatchSql, findDataOffset: DataOffsetLookup = () => undefined): TocParser {
+  const entries: TocEntry[] = []
   let pending: Buffer = Buffer.alloc(0)
-  let archive: Archive | undefined
+  let archive: ArchiveHeader | undefined
 
   const take = (chunk: Buffer): { head: Buffer; rest?: Buffer } => {
     pending = pending.length === 0 ? chunk : Buffer.concat([pending, chunk])
     let at = 0
     try {
       if (!archive) {
-        const cursor = cursorOf(pending, 0)
-        archive = readBeginning(cursor)
+        const cursor = createCursor(pending, 0)
+        archive = readArchiveHeader(cursor)
         at = cursor.at
       }
       while (entries.length < archive.expected) {
-        const cursor = cursorOf(pending, at)
-        entries.push({ section: entries.at(-1)?.section ?? 'pre-data', ...readEntry(cursor, archive, correct, placeOf) })
+        const cursor = createCursor(pending, at)
+        entries.push({ section: entries.at(-1)?.section ?? 'pre-data', ...readEntry(cursor, archive, patch, findDataOffset) })
         at = cursor.at
       }
     } catch (error) {
-      if (error !== SHORT) throw error
+      if (error !== NEED_MORE_BYTES) throw error
       const head = pending.subarray(0, at)
       // Copy the remainder, because the caller may reuse the chunk's memory.
       pending = Buffer.from(pending.subarray(at))
@@ -123,7 +124,7 @@ export function readHead(correct: Correct, placeOf: PlaceOf = () => undefined): 
   return { take, entries, compressed: () => archive?.compressed ?? false }
 }
 
-interface Archive {
+interface ArchiveHeader {
   minor: number
   format: number
   compressed: boolean
@@ -131,9 +132,9 @@ interface Archive {
   expected: number
 }
 
-type Cursor = ReturnType<typeof cursorOf>
+type Cursor = ReturnType<typeof createCursor>
 
-function cursorOf(bytes: Buffer, from: number) {
+function createCursor(bytes: Buffer, from: number) {
   const cursor = {
     at: from,
     /** Skips an entry's data offset field, and overwrites it if `at` is given. The flag value 2 marks a known offset. */
@@ -146,7 +147,7 @@ function cursorOf(bytes: Buffer, from: number) {
     /** Advances by `length` bytes and returns the previous position. */
     skip(length: number): number {
       const start = cursor.at
-      if (start + length > bytes.length) throw SHORT
+      if (start + length > bytes.length) throw NEED_MORE_BYTES
       cursor.at += length
       return start
     },
@@ -169,12 +170,12 @@ function cursorOf(bytes: Buffer, from: number) {
   return cursor
 }
 
-function readBeginning(cursor: Cursor): Archive {
+function readArchiveHeader(cursor: Cursor): ArchiveHeader {
   const magic = String.fromCharCode(...Array.from({ length: 5 }, () => cursor.byte()))
   const [major, minor, , numberBytes] = [cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte(), cursor.byte()]
   const format = cursor.byte()
   if (magic !== 'PGDMP' || major !== 1 || minor < 14 || numberBytes !== NUMBER_BYTES - 1)
-    throw new UnknownArchive(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
+    throw new UnknownArchiveError(`this archive of pg_dump cannot be read: ${JSON.stringify(magic)}, format ${major}.${minor}`)
   // The compression field is a single byte since format 1.15.
   const compressed = (minor >= 15 ? cursor.byte() : cursor.number()) !== 0
   for (let field = 0; field < 7; field += 1) cursor.number()
@@ -182,7 +183,7 @@ function readBeginning(cursor: Cursor): Archive {
   return { minor, format, compressed, expected: cursor.number() }
 }
 
-function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct, placeOf: PlaceOf): Entry {
+function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: PatchSql, findDataOffset: DataOffsetLookup): TocEntry {
   const id = cursor.number()
   cursor.number()
   cursor.text()
@@ -190,7 +191,7 @@ function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct,
   const name = cursor.text()
   const kind = cursor.text()
   const section = SECTIONS[cursor.number()]
-  const sql = cursor.text((text) => correct(text, kind))
+  const sql = cursor.text((text) => patch(text, kind))
   const drop = cursor.text()
   const copy = cursor.text()
   const schema = cursor.text()
@@ -202,7 +203,7 @@ function readEntry(cursor: Cursor, { minor, format }: Archive, correct: Correct,
   const needs: number[] = []
   for (let other = cursor.text(); other !== ''; other = cursor.text()) needs.push(Number(other))
   const file = format === FORMATS.directory ? cursor.text() : ''
-  if (format === FORMATS.custom) cursor.place(placeOf(id))
+  if (format === FORMATS.custom) cursor.place(findDataOffset(id))
   return { id, oid, kind, name, schema, owner, sql, copy, file, needs, drop, tablespace, ...(section && { section }) }
 }
 

@@ -6,49 +6,49 @@ import { createHash } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { createOmissions, excludedBy, type Omissions } from '../../core/omissions.ts'
+import { createOmissions, excludedBy, type OmissionCollector } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../common/forgotten.ts'
 import { type Client, describeConnection, withClient } from '../postgres-common/connect.ts'
-import { lockedOut } from '../postgres-common/locked.ts'
-import { type Readers, withReaders } from '../postgres-common/readers.ts'
+import { translateLockTimeout } from '../postgres-common/locked.ts'
+import { type SnapshotReaders, withReaders } from '../postgres-common/readers.ts'
 import { recordUndumpedTables } from '../postgres-common/omissions.ts'
-import { type DumpOptions, globalsCommand } from './commands.ts'
-import type { CutSizes } from './cut.ts'
-import { type Dump, type Dumping, type Part, startDirectory, startDump } from './dump.ts'
-import { type DatabaseFacts, factsOf, recorded, type RecordedSource } from './facts.ts'
-import { contentFrom } from './measured.ts'
-import { storedPieces, type StoredPieces } from './pieces.ts'
-import type { ReadySource } from './programs.ts'
-import { requireNoQueue, requireUnchanged, rewrittenIn, tooBusy } from './rewritten.ts'
-import { together } from './together.ts'
-import { warningsIn } from './warnings.ts'
+import { type PgDumpOptions, globalsCommand } from './commands.ts'
+import type { SplitSizes } from './cut.ts'
+import { type RunningDump, type DumpContext, type DumpPart, startDirectoryDump, startDump } from './dump.ts'
+import { type DatabaseInfo, readDatabaseInfo, toRecordedDatabase, type RecordedSource } from './facts.ts'
+import { mergeDumpStats } from './measured.ts'
+import { findReusablePieces, type ReusablePieces } from './pieces.ts'
+import type { ResolvedLogicalConfig } from './programs.ts'
+import { requireNoLockQueue, requireTablesUnchanged, asTableRewrite, repeatedRewriteError } from './rewritten.ts'
+import { runAllOrStop } from './together.ts'
+import { parseDumpWarnings } from './warnings.ts'
 
 export interface LogicalSource {
   /** Name of the source in the configuration. */
   name: string
-  config: ReadySource
+  config: ResolvedLogicalConfig
   connection: string
   /** How long to wait for a locked table. */
   lockWaitMs: number
-  cutSizes?: CutSizes | undefined
+  cutSizes?: SplitSizes | undefined
 }
 
 /** Hooks with which another driver adds data from the same snapshot to the backup. */
-export interface Additions {
+export interface BackupHooks {
   /** Returns entries for the manifest's inventory. `client` reads from the snapshot. */
   look(client: Client, onWarning: (text: string) => void): Promise<Inventory>
   /** Stores additional parts while the main dump runs. */
-  parts(dump: { store(part: Part): Promise<Artifact[]>; context: DriverContext; omissions: Omissions }): Promise<{
+  parts(dump: { store(part: DumpPart): Promise<Artifact[]>; context: DriverContext; omissions: OmissionCollector }): Promise<{
     artifacts: Artifact[]
     inventory: Inventory
   }>
 }
 
 /** A frequently rewritten table can invalidate several snapshots in a row. After this many, the backup fails. */
-const SNAPSHOTS = 20
+const MAX_SNAPSHOT_ATTEMPTS = 20
 
 /**
  * Dumps the configured parts from one snapshot and stores them in `sink`. Returns the artifacts and the content statistics for later
@@ -57,48 +57,48 @@ const SNAPSHOTS = 20
  * @throws SOURCE_LOCKED if a table stays locked or is rewritten repeatedly.
  * @throws CANCELLED if the signal is aborted.
  */
-export async function capture(
+export async function backUpDatabase(
   source: LogicalSource,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-  additions?: Additions,
-): Promise<Captured> {
+  hooks?: BackupHooks,
+): Promise<BackupOutput> {
   const { connection, config } = source
-  const run = runName(source, request.id)
+  const run = buildRunName(source, request.id)
   const nameOf = (attempt: number) => `holdfast ${run} ${attempt}`
   const applicationName = nameOf(request.attempt)
-  const place = describeConnection(connection)
+  const server = describeConnection(connection)
   // Terminate the sessions of earlier attempts, which a killed worker may have left behind.
-  await endSessions(
+  await terminateNamedSessions(
     connection,
     Array.from({ length: request.attempt - 1 }, (_, index) => nameOf(index + 1)),
   )
   const root = config.scratchDir ?? tmpdir()
-  await removeForgotten(root, 'holdfast-dump-')
+  await removeAbandonedDirs(root, 'holdfast-dump-')
   const folder = join(root, `holdfast-dump-${run}`)
-  const done = markAsUsed(folder)
+  const done = keepDirAlive(folder)
   try {
     for (let taken = 1; ; taken += 1) {
       try {
         await rm(folder, { recursive: true, force: true })
         await mkdir(folder, { recursive: true, mode: 0o700 })
-        const stored = storedPieces(request.base, new Date())
-        return await captureSnapshot({ source, applicationName, folder, sink, context, stored, ...(additions && { additions }) })
+        const stored = findReusablePieces(request.base, new Date())
+        return await backUpSnapshot({ source, applicationName, folder, sink, context, stored, ...(hooks && { additions: hooks }) })
       } catch (error) {
         // A session that waits for a lock does not notice that its client has exited, so terminate it. Ignore a failure here, because the
         // original error is more useful.
-        await endSessions(connection, [applicationName]).catch(() => {})
-        const rewritten = context.signal.aborted ? undefined : rewrittenIn(error)
+        await terminateNamedSessions(connection, [applicationName]).catch(() => {})
+        const rewritten = context.signal.aborted ? undefined : asTableRewrite(error)
         if (!rewritten) throw error
-        if (taken === SNAPSHOTS) throw tooBusy(rewritten, place)
+        if (taken === MAX_SNAPSHOT_ATTEMPTS) throw repeatedRewriteError(rewritten, server)
         context.onProgress({ phase: 'snapshot' })
       }
     }
   } catch (error) {
     throw context.signal.aborted
-      ? new HoldfastError('CANCELLED', 'the dump was cancelled', { object: place, cause: error })
-      : lockedOut(error, place)
+      ? new HoldfastError('CANCELLED', 'the dump was cancelled', { object: server, cause: error })
+      : translateLockTimeout(error, server)
   } finally {
     done()
     await rm(folder, { recursive: true, force: true })
@@ -109,34 +109,42 @@ export async function capture(
  * Returns a name that is stable across the attempts of a run. It includes a hash of the source, because backups of two sources that start
  * in the same second have the same id.
  */
-export function runName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
+export function buildRunName({ name, connection, config }: { name: string; connection: string; config: object }, id: string): string {
   const source = createHash('sha256')
     .update(JSON.stringify([name, connection, config]))
     .digest('hex')
   return `${id}-${source.slice(0, 8)}`
 }
 
-interface Capture {
+interface SnapshotBackupOptions {
   source: LogicalSource
   applicationName: string
   folder: string
   sink: ArtifactSink
   context: DriverContext
-  stored: StoredPieces
-  additions?: Additions
+  stored: ReusablePieces
+  additions?: BackupHooks
 }
 
 /**
  * The session that exports the snapshot reads only catalogs, and pg_dump starts first and takes the table locks. A second session with its
  * own locks could end up waiting for a TRUNCATE that is itself waiting for pg_dump.
  */
-async function captureSnapshot({ source, applicationName, folder, sink, context, stored, additions }: Capture): Promise<Captured> {
+async function backUpSnapshot({
+  source,
+  applicationName,
+  folder,
+  sink,
+  context,
+  stored,
+  additions,
+}: SnapshotBackupOptions): Promise<BackupOutput> {
   const { connection } = source
   const failed = new AbortController()
   const signal = AbortSignal.any([context.signal, failed.signal])
   const omissions = createOmissions()
   const facts = await withClient(connection, { applicationName }, async (client) => {
-    const found = await factsOf(client)
+    const found = await readDatabaseInfo(client)
     await recordUndumpedTables(omissions, client, source.config, found.replica)
     return found
   })
@@ -148,26 +156,26 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       if (/subscriptions not dumped/.test(warning)) skippedSubscriptions = true
       else warnings.add(warning)
     }
-    const options: DumpOptions = { ...source, facts, snapshot: readers.snapshot, applicationName }
-    const dumping: Dumping = { options, folder, sink, context: { ...context, signal }, stored, onWarning }
-    const requireLocked = async (dump: Dump) => requireUnchanged(readers.clients[0], connection, await dump.locked())
+    const options: PgDumpOptions = { ...source, facts, snapshot: readers.snapshot, applicationName }
+    const dumping: DumpContext = { options, folder, sink, context: { ...context, signal }, stored, onWarning }
+    const requireLocked = async (dump: RunningDump) => requireTablesUnchanged(readers.clients[0], connection, await dump.locked())
     const dumps = startDumps(dumping)
-    const beside = async () => {
+    const lockAndStoreExtras = async () => {
       const locked = dumps.map(requireLocked)
-      await Promise.all([...locked, requireNoQueue(readers.clients[0], applicationName, locked)])
+      await Promise.all([...locked, requireNoLockQueue(readers.clients[0], applicationName, locked)])
       await Promise.all(dumps.map((dump) => dump.goOn(true)))
-      return storeBeside({ dumping, omissions, requireLocked, ...(additions && { additions }) }).catch((error: unknown) => {
+      return storeExtraParts({ dumping, omissions, requireLocked, ...(additions && { additions }) }).catch((error: unknown) => {
         // Do not retry with a new snapshot here. Artifacts are already stored, and only a new attempt gets new object names.
-        const rewritten = rewrittenIn(error)
-        throw rewritten ? tooBusy(rewritten, describeConnection(connection)) : error
+        const rewritten = asTableRewrite(error)
+        throw rewritten ? repeatedRewriteError(rewritten, describeConnection(connection)) : error
       })
     }
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
-    const tasks = [beside, ...dumps.map((dump) => () => dump.finished)] as const
-    const [{ artifacts, inventory }, ...dumped] = await together(tasks, async () => {
+    const tasks = [lockAndStoreExtras, ...dumps.map((dump) => () => dump.finished)] as const
+    const [{ artifacts, inventory }, ...dumped] = await runAllOrStop(tasks, async () => {
       failed.abort()
       for (const dump of dumps) await dump.goOn(false)
-      await endSessions(connection, [applicationName]).catch(() => {})
+      await terminateNamedSessions(connection, [applicationName]).catch(() => {})
     })
     if (skippedSubscriptions) omissions.add({ cause: 'unavailable', reason: 'only a superuser may dump them' }, ['subscriptions'])
     const all = [...artifacts, ...dumped.flatMap((one) => one.artifacts)]
@@ -179,14 +187,18 @@ async function captureSnapshot({ source, applicationName, folder, sink, context,
       fileCount: all.length,
       warnings: [...warnings],
       omissions: omissions.list(),
-      content: contentFrom(measured),
+      content: mergeDumpStats(measured),
       ...(inventory && { inventory }),
-      consistency: consistencyOf(options, readers),
+      consistency: describeConsistency(options, readers),
     }
   })
 }
 
-function recordMissingParts(omissions: Omissions, { parts, rolePasswords }: ReadySource, { superuser }: DatabaseFacts): void {
+function recordMissingParts(
+  omissions: OmissionCollector,
+  { parts, rolePasswords }: ResolvedLogicalConfig,
+  { superuser }: DatabaseInfo,
+): void {
   if (parts.every((part) => part === 'schema' || part === 'globals')) omissions.add(excludedBy('parts'), ['the rows of all tables'])
   if (!parts.includes('globals')) omissions.add(excludedBy('parts'), ['roles and tablespaces'])
   else if (!rolePasswords) omissions.add(excludedBy('rolePasswords'), ['role passwords'])
@@ -197,47 +209,55 @@ function recordMissingParts(omissions: Omissions, { parts, rolePasswords }: Read
 }
 
 /** Starts all dumps together. If a TRUNCATE queued behind the first dump, a later dump would find the table empty. */
-function startDumps(dumping: Dumping): Dump[] {
+function startDumps(dumping: DumpContext): RunningDump[] {
   const { parts, format } = dumping.options.config
   const archives = [...new Set(parts)].filter((part) => part !== 'globals')
   return archives.map((contents) =>
     contents === 'database' && format === 'directory'
-      ? startDirectory(dumping)
+      ? startDirectoryDump(dumping)
       : startDump(dumping, { part: contents, role: contents, required: true, contents, script: contents === 'plain' }),
   )
 }
 
-interface Beside {
-  dumping: Dumping
-  omissions: Omissions
-  additions?: Additions
-  requireLocked(dump: Dump): Promise<void>
+interface ExtraPartsOptions {
+  dumping: DumpContext
+  omissions: OmissionCollector
+  additions?: BackupHooks
+  requireLocked(dump: RunningDump): Promise<void>
 }
 
 /** Stores the globals, which cannot be read from the snapshot, and the parts that another driver adds. */
-async function storeBeside({
+async function storeExtraParts({
   dumping,
   omissions,
   additions,
   requireLocked,
-}: Beside): Promise<{ artifacts: Artifact[]; inventory?: Inventory }> {
+}: ExtraPartsOptions): Promise<{ artifacts: Artifact[]; inventory?: Inventory }> {
   const { options, sink, context, onWarning } = dumping
   const artifacts: Artifact[] = []
   if (options.config.parts.includes('globals')) {
     context.onProgress({ phase: 'globals' })
     const stages = [globalsCommand(options)]
     artifacts.push(
-      await sink.store({ part: 'globals', role: 'globals', required: true, stages, onSaid: (text) => warningsIn(text).forEach(onWarning) }),
+      await sink.store({
+        part: 'globals',
+        role: 'globals',
+        required: true,
+        stages,
+        onSaid: (text) => parseDumpWarnings(text).forEach(onWarning),
+      }),
     )
   }
   if (!additions) return { artifacts }
   const { connection, applicationName, snapshot, lockWaitMs } = options
   // Use a short-lived session, because the hook reads tables and so takes locks.
-  const looked = await withReaders(connection, { applicationName, lockWaitMs, signal: context.signal, snapshot }, ({ clients: [client] }) =>
-    additions.look(client, onWarning),
+  const inventory = await withReaders(
+    connection,
+    { applicationName, lockWaitMs, signal: context.signal, snapshot },
+    ({ clients: [client] }) => additions.look(client, onWarning),
   )
   let count = 0
-  const store = async (part: Part): Promise<Artifact[]> => {
+  const store = async (part: DumpPart): Promise<Artifact[]> => {
     // A separate session name allows terminating this dump without affecting the others.
     const name = `${applicationName} ${++count}`
     const failed = new AbortController()
@@ -247,21 +267,21 @@ async function storeBeside({
       await requireLocked(dump)
       await dump.goOn(true)
     }
-    const [{ artifacts: stored }] = await together([() => dump.finished, locked], async () => {
+    const [{ artifacts: stored }] = await runAllOrStop([() => dump.finished, locked], async () => {
       failed.abort()
       await dump.goOn(false)
-      await endSessions(connection, [name]).catch(() => {})
+      await terminateNamedSessions(connection, [name]).catch(() => {})
     })
     return stored
   }
   const added = await additions.parts({ store, context, omissions })
-  return { artifacts: [...artifacts, ...added.artifacts], inventory: { ...looked, ...added.inventory } }
+  return { artifacts: [...artifacts, ...added.artifacts], inventory: { ...inventory, ...added.inventory } }
 }
 
-function consistencyOf({ config, facts }: DumpOptions, { time, lsn, snapshot }: Readers): Captured['consistency'] {
+function describeConsistency({ config, facts }: PgDumpOptions, { time, lsn, snapshot }: SnapshotReaders): BackupOutput['consistency'] {
   const { schemas, tables, excludeTables } = config
   const source: RecordedSource = {
-    database: recorded(facts),
+    database: toRecordedDatabase(facts),
     selection: { ...(schemas && { schemas }), ...(tables && { tables }), ...(excludeTables && { excludeTables }) },
   }
   return {
@@ -278,7 +298,7 @@ function consistencyOf({ config, facts }: DumpOptions, { time, lsn, snapshot }: 
  * Terminates every session whose `application_name` equals one of the names, or starts with one followed by a space. A role needs no
  * privilege to terminate its own sessions.
  */
-export async function endSessions(connection: string, applicationNames: readonly string[]): Promise<void> {
+export async function terminateNamedSessions(connection: string, applicationNames: readonly string[]): Promise<void> {
   if (applicationNames.length === 0) return
   await withClient(connection, {}, async (client) => {
     await client.query(

@@ -1,13 +1,13 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { schedulesOf } from '../../config/schema/every-source.ts'
-import { postgresSource } from '../postgres-common/config.ts'
+import { buildSchedulesSchema } from '../../config/schema/every-source.ts'
+import { postgresSourceFields } from '../postgres-common/config.ts'
 
 /** Schema of a source with `driver: postgres-logical`. */
 export const logicalSource = z.strictObject({
   driver: z.literal('postgres-logical'),
-  ...postgresSource,
-  schedules: schedulesOf('logical'),
+  ...postgresSourceFields,
+  schedules: buildSchedulesSchema('logical'),
   schemas: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
   tables: z.array(z.string()).optional().describe('back up only these, as patterns of pg_dump'),
   excludeTables: z.array(z.string()).optional().describe('leave these out, as patterns of pg_dump'),

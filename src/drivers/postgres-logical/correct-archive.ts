@@ -1,19 +1,19 @@
 import { open } from 'node:fs/promises'
-import { type Correct, type Entry, readHead, UnknownArchive } from './archive-head.ts'
+import { type PatchSql, type TocEntry, createTocParser, UnknownArchiveError } from './archive-head.ts'
 
-const CHUNK = 1024 * 1024
+const READ_CHUNK_BYTES = 1024 * 1024
 
 /**
  * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is unsupported or the TOC is
  * truncated.
  */
-export async function correctArchive(path: string, correct: Correct): Promise<readonly Entry[] | undefined> {
+export async function patchArchiveFile(path: string, patch: PatchSql): Promise<readonly TocEntry[] | undefined> {
   const file = await open(path, 'r+')
   try {
-    const head = readHead(correct)
+    const head = createTocParser(patch)
     let written = 0
     for (let from = 0; ; ) {
-      const { buffer, bytesRead } = await file.read(Buffer.alloc(CHUNK), 0, CHUNK, from)
+      const { buffer, bytesRead } = await file.read(Buffer.alloc(READ_CHUNK_BYTES), 0, READ_CHUNK_BYTES, from)
       if (bytesRead === 0) return undefined
       from += bytesRead
       const taken = head.take(buffer.subarray(0, bytesRead))
@@ -22,7 +22,7 @@ export async function correctArchive(path: string, correct: Correct): Promise<re
       if (taken.rest) return head.entries
     }
   } catch (error) {
-    if (error instanceof UnknownArchive) return undefined
+    if (error instanceof UnknownArchiveError) return undefined
     throw error
   } finally {
     await file.close()

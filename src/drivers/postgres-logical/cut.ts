@@ -7,41 +7,41 @@
 import { closeSync, openSync, readdirSync, writeSync } from 'node:fs'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import type { Block } from '../../core/records.ts'
-import type { Parts } from './archive.ts'
+import type { DumpBlock } from '../../core/records.ts'
+import type { ArchiveVisitor } from './archive.ts'
 
 /** Size thresholds in bytes. */
-export interface CutSizes {
+export interface SplitSizes {
   /** Minimum size of a table that gets its own objects. */
   own: number
   /** Maximum size of one object of such a table. */
   object: number
 }
-export const CUT_SIZES: CutSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
+export const DEFAULT_SPLIT_SIZES: SplitSizes = { own: 4 * 1024 ** 2, object: 64 * 1024 ** 2 }
 
 /** A piece of the archive in a temporary file, which is deleted after it is stored. */
-export interface Piece {
+export interface ArchivePiece {
   file: string
   /** `archive` is an entire small archive, `contents` is the TOC, and `data` is table or large object data. */
   holds: 'archive' | 'contents' | 'data'
   bytes: number
   blake3: string
-  blocks: Block[]
+  blocks: DumpBlock[]
 }
 
 /** Maximum number of files that wait for upload. At this limit the splitter blocks, and so does pg_dump. */
-const WAITING = 4
+const MAX_PENDING_FILES = 4
 
-export interface Cutter extends Parts {
+export interface ArchiveSplitter extends ArchiveVisitor {
   /** Writes the remaining pieces. Call it at the end of the archive. */
   finish(): void
 }
 
-export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: Piece) => void): Cutter {
+export function createSplitter(folder: string, sizes: SplitSizes, onPiece: (piece: ArchivePiece) => void): ArchiveSplitter {
   let count = 0
   let contents: Buffer[] = []
   /** Small tables, buffered until they fill an object. */
-  let small: { block: Required<Block>; chunks: Buffer[] }[] = []
+  let small: { block: Required<DumpBlock>; chunks: Buffer[] }[] = []
   let smallBytes = 0
   let block = { kind: 0, id: 0 }
   /** Data of the current table that is not written to a file yet. */
@@ -50,7 +50,7 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
   let open: OpenPiece | undefined
   let hasObjects = false
 
-  const write = (holds: Piece['holds'], chunks: readonly Buffer[], blocks: Block[] = []): void => {
+  const write = (holds: ArchivePiece['holds'], chunks: readonly Buffer[], blocks: DumpBlock[] = []): void => {
     const piece = openPiece(folder, count++)
     for (const chunk of chunks) piece.write(chunk)
     onPiece(piece.close(holds, blocks))
@@ -114,7 +114,7 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
     finish() {
       if (count === 0) {
         // No piece was written, so the archive is small. Store it as one object in pg_dump's layout.
-        write('archive', [...contents, ...small.flatMap(({ block: one, chunks }) => [blockHead(one), ...chunks])])
+        write('archive', [...contents, ...small.flatMap(({ block: one, chunks }) => [encodeBlockHeader(one), ...chunks])])
         return
       }
       flushSmall()
@@ -125,19 +125,19 @@ export function createCutter(folder: string, sizes: CutSizes, onPiece: (piece: P
 }
 
 /** Encodes the header of a data block: one byte for the kind, then the entry id as a sign byte and four bytes. */
-export function blockHead({ kind, id }: { kind: number; id: number }): Buffer {
-  const head = Buffer.alloc(BLOCK_HEAD_BYTES)
+export function encodeBlockHeader({ kind, id }: { kind: number; id: number }): Buffer {
+  const head = Buffer.alloc(BLOCK_HEADER_BYTES)
   head[0] = kind
   head.writeUInt32LE(id, 2)
   return head
 }
-export const BLOCK_HEAD_BYTES = 6
+export const BLOCK_HEADER_BYTES = 6
 
 type OpenPiece = ReturnType<typeof openPiece>
 
 function openPiece(folder: string, number: number) {
   const clock = new Int32Array(new SharedArrayBuffer(4))
-  while (readdirSync(folder).length >= WAITING) Atomics.wait(clock, 0, 0, 5)
+  while (readdirSync(folder).length >= MAX_PENDING_FILES) Atomics.wait(clock, 0, 0, 5)
   const file = join(folder, String(number))
   const opened = openSync(file, 'wx', 0o600)
   const hasher = new Blake3Hasher()
@@ -148,7 +148,7 @@ function openPiece(folder: string, number: number) {
       for (let at = 0; at < chunk.length; ) at += writeSync(opened, chunk, at)
       piece.bytes += chunk.length
     },
-    close(holds: Piece['holds'], blocks: Block[]): Piece {
+    close(holds: ArchivePiece['holds'], blocks: DumpBlock[]): ArchivePiece {
       closeSync(opened)
       return { file, holds, bytes: piece.bytes, blake3: hasher.digest('hex'), blocks }
     },

@@ -1,8 +1,8 @@
 import { createHash } from 'node:crypto'
-import { sameArrays } from '../postgres-common/schema-hash.ts'
-import type { Entry } from './archive-head.ts'
+import { normaliseArrayCasts } from '../postgres-common/schema-hash.ts'
+import type { TocEntry } from './archive-head.ts'
 
-export interface Definitions {
+export interface SchemaStats {
   /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
   schema: string
   /** The hash as older recovery points recorded it, with CHECK constraints left where pg_dump prints them. */
@@ -15,24 +15,24 @@ export interface Definitions {
   heirs: string[]
 }
 
-export function definitionsOf(entries: readonly Entry[]): Definitions {
+export function measureSchema(entries: readonly TocEntry[]): SchemaStats {
   const defined = entries.filter(isDefinition)
   return {
-    schema: schemaOf(defined.flatMap(withChecksApart)),
-    formerSchema: schemaOf(defined),
-    sequences: sequencesOf(entries),
-    increments: incrementsOf(entries),
-    heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && HEIR.exec(sql)?.[1]) || []),
+    schema: hashDefinitions(defined.flatMap(splitCheckConstraints)),
+    formerSchema: hashDefinitions(defined),
+    sequences: parseSequenceValues(entries),
+    increments: parseSequenceIncrements(entries),
+    heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
   }
 }
 
-type Definition = Pick<Entry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
+type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
 
-function schemaOf(definitions: readonly Definition[]): string {
+function hashDefinitions(definitions: readonly Definition[]): string {
   const statements = definitions.map(({ kind, schema, name, owner, sql }) =>
-    digestOf([kind, schema, name, owner, normalised(sql, kind === 'TABLE' && HEIR.test(sql))]),
+    hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))]),
   )
-  return statements.length === 0 ? '' : digestOf(statements.sort())
+  return statements.length === 0 ? '' : hashStrings(statements.sort())
 }
 
 const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
@@ -42,7 +42,7 @@ const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\
  * Splits CHECK constraints into separate definitions. A constraint that existing rows violate is restored as NOT VALID, and pg_dump then
  * prints it after its table instead of inside it.
  */
-function withChecksApart(definition: Definition): Definition[] {
+function splitCheckConstraints(definition: Definition): Definition[] {
   const { kind, sql } = definition
   const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
   const added = kind === 'CHECK CONSTRAINT' && CHECK_ADDED.exec(sql)
@@ -53,9 +53,9 @@ function withChecksApart(definition: Definition): Definition[] {
   return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
 }
 
-const digestOf = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')
+const hashStrings = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')
 
-const NOT_DEFINED = new Set([
+const NON_DEFINITION_KINDS = new Set([
   'ENCODING',
   'STDSTRINGS',
   'SEARCHPATH',
@@ -69,16 +69,20 @@ const NOT_DEFINED = new Set([
 ])
 
 /** Excludes the database itself, which may be restored under another name, and large objects, which count as data. */
-function isDefinition({ kind, name }: Entry): boolean {
-  return !NOT_DEFINED.has(kind) && !/^DATABASE( PROPERTIES)?$/.test(kind) && !(ABOUT.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
+function isDefinition({ kind, name }: TocEntry): boolean {
+  return (
+    !NON_DEFINITION_KINDS.has(kind) &&
+    !/^DATABASE( PROPERTIES)?$/.test(kind) &&
+    !(METADATA_KINDS.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
+  )
 }
-const ABOUT = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
+const METADATA_KINDS = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
 
-const HEIR = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
+const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
 
-function normalised(sql: string, anyOrder: boolean): string {
+function normaliseDefinition(sql: string, anyOrder: boolean): string {
   // A foreign key that existing rows violate is restored as NOT VALID.
-  const lines = sql.split('\n').map((line) => sameArrays(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
+  const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
   if (anyOrder)
     return lines
       .map((line) => line.replace(/,$/, ''))
@@ -87,26 +91,26 @@ function normalised(sql: string, anyOrder: boolean): string {
   return lines.filter((line) => line !== '').join('\n')
 }
 
-function sequencesOf(entries: readonly Entry[]): Definitions['sequences'] {
-  const found = entries.flatMap(({ kind, sql }): [string, Definitions['sequences'][string]][] => {
+function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequences'] {
+  const found = entries.flatMap(({ kind, sql }): [string, SchemaStats['sequences'][string]][] => {
     if (kind !== 'SEQUENCE SET') return []
-    const [, name, last = '', called] = SET.exec(sql) ?? []
+    const [, name, last = '', called] = SETVAL.exec(sql) ?? []
     if (name === undefined) throw new Error(`the archive sets a sequence in an unknown way: ${sql}`)
     return [[name.replaceAll("''", "'"), { last, called: called === 'true' }]]
   })
   return Object.fromEntries(found.sort(([a], [b]) => (a < b ? -1 : 1)))
 }
 
-const SET = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
+const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
 
-function incrementsOf(entries: readonly Entry[]): Definitions['increments'] {
+function parseSequenceIncrements(entries: readonly TocEntry[]): SchemaStats['increments'] {
   return Object.fromEntries(
     entries.flatMap(({ kind, sql }) => {
-      const [, name, increment] = (kind === 'SEQUENCE' && MADE.exec(sql)) || []
+      const [, name, increment] = (kind === 'SEQUENCE' && SEQUENCE_DEFINITION.exec(sql)) || []
       return name !== undefined && increment !== undefined ? [[name, increment]] : []
     }),
   )
 }
 
 /** Matches a standalone sequence or the sequence of an identity column. */
-const MADE = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m
+const SEQUENCE_DEFINITION = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

@@ -8,11 +8,11 @@ import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { digestOfFile } from '../common/file-digest.ts'
 import type { DriverContext } from '../driver.ts'
-import type { ReadySource } from './programs.ts'
-import { readScript, type Script } from './script.ts'
+import type { ResolvedLogicalConfig } from './programs.ts'
+import { summarizeScript, type ScriptSummary } from './script.ts'
 
 /** The reason why a file cannot be imported. `broken` is true if the file is a dump, but damaged. */
-export class NoDump extends Error {
+export class NotImportableError extends Error {
   readonly broken: boolean
 
   constructor(why: string, broken = false) {
@@ -21,7 +21,7 @@ export class NoDump extends Error {
   }
 }
 
-export interface Dump {
+export interface DumpFile {
   /** The artifact role that the file is stored under. */
   role: 'database' | 'plain'
   gzip: boolean
@@ -30,9 +30,9 @@ export interface Dump {
   recorded?: string
 }
 
-export interface Inspected {
-  dump: Dump
-  script: Script
+export interface InspectedDump {
+  dump: DumpFile
+  script: ScriptSummary
   /** BLAKE3 of the file's content after gunzip, so that it is the same with and without compression. */
   origin: string
 }
@@ -41,28 +41,28 @@ export interface Inspected {
  * Identifies and validates a dump file. Returns `known` without validating if its digest is in `known`. Throws `NotImportableError`, or the
  * error of gzip or pg_restore.
  */
-export async function inspect(
-  { binDir }: Pick<ReadySource, 'binDir'>,
+export async function inspectDumpFile(
+  { binDir }: Pick<ResolvedLogicalConfig, 'binDir'>,
   file: string,
   context: DriverContext,
   known: ReadonlySet<string>,
-): Promise<Inspected | 'known'> {
+): Promise<InspectedDump | 'known'> {
   const { signal } = context
-  const beginning = await beginningOf(file)
+  const beginning = await readFirstBytes(file)
   if (beginning.subarray(0, 5).toString('latin1') === 'PGDMP') {
     const origin = await digestOfFile(file, signal)
-    return known.has(origin) ? 'known' : { origin, ...(await readArchive(binDir, file, signal)) }
+    return known.has(origin) ? 'known' : { origin, ...(await inspectArchiveFile(binDir, file, signal)) }
   }
-  const dump: Dump = { role: 'plain', gzip: beginning[0] === 0x1f && beginning[1] === 0x8b }
+  const dump: DumpFile = { role: 'plain', gzip: beginning[0] === 0x1f && beginning[1] === 0x8b }
   if (!dump.gzip && !/^(--|\\restrict |SET )/m.test(beginning.toString('utf8')))
-    throw new NoDump('it is neither an archive of pg_dump nor a script')
-  const { origin, script } = await readPlain(file, dump, context)
+    throw new NotImportableError('it is neither an archive of pg_dump nor a script')
+  const { origin, script } = await inspectScriptFile(file, dump, context)
   if (known.has(origin)) return 'known'
-  requireFit(script)
+  requireImportable(script)
   return { origin, dump, script }
 }
 
-async function beginningOf(file: string): Promise<Buffer> {
+async function readFirstBytes(file: string): Promise<Buffer> {
   const handle = await open(file, 'r')
   try {
     const { buffer, bytesRead } = await handle.read(Buffer.alloc(512), 0, 512, 0)
@@ -73,7 +73,7 @@ async function beginningOf(file: string): Promise<Buffer> {
 }
 
 /** Opens the file's content as a stream, decompressing gzip. The caller must call `stop`. */
-export function plainBytes(file: string, { gzip }: Dump, signal: AbortSignal): { stream: Readable; stop(): Promise<void> } {
+export function openDumpStream(file: string, { gzip }: DumpFile, signal: AbortSignal): { stream: Readable; stop(): Promise<void> } {
   if (!gzip) {
     const stream = createReadStream(file, { highWaterMark: 1024 * 1024 })
     return { stream, stop: async () => void stream.destroy() }
@@ -82,11 +82,11 @@ export function plainBytes(file: string, { gzip }: Dump, signal: AbortSignal): {
   return { stream: chain.stdout, stop: () => chain.stop() }
 }
 
-async function readPlain(file: string, dump: Dump, context: DriverContext): Promise<{ origin: string; script: Script }> {
-  const opened = plainBytes(file, dump, context.signal)
-  const { stream, origin } = digesting(opened.stream, context)
+async function inspectScriptFile(file: string, dump: DumpFile, context: DriverContext): Promise<{ origin: string; script: ScriptSummary }> {
+  const opened = openDumpStream(file, dump, context.signal)
+  const { stream, origin } = hashWhileReading(opened.stream, context)
   try {
-    const script = await readScript(stream)
+    const script = await summarizeScript(stream)
     return { script, origin: origin() }
   } finally {
     await opened.stop()
@@ -95,7 +95,7 @@ async function readPlain(file: string, dump: Dump, context: DriverContext): Prom
 
 type Chunks = AsyncIterable<Buffer>
 
-function digesting(stream: Readable, { onProgress, signal }: DriverContext): { stream: Chunks; origin(): string } {
+function hashWhileReading(stream: Readable, { onProgress, signal }: DriverContext): { stream: Chunks; origin(): string } {
   const hasher = new Blake3Hasher()
   async function* through(): AsyncGenerator<Buffer> {
     let bytes = 0
@@ -111,22 +111,22 @@ function digesting(stream: Readable, { onProgress, signal }: DriverContext): { s
 }
 
 /** Converts the entire archive to SQL with pg_restore, which fails on a truncated or malformed block. */
-async function readArchive(binDir: string, file: string, signal: AbortSignal): Promise<{ dump: Dump; script: Script }> {
+async function inspectArchiveFile(binDir: string, file: string, signal: AbortSignal): Promise<{ dump: DumpFile; script: ScriptSummary }> {
   const pgRestore = (...args: string[]): Command => ({
     program: join(binDir, 'pg_restore'),
     args: [...args, file],
     env: { TZ: 'UTC', LC_ALL: 'C' },
   })
   const { stdout } = await run(pgRestore('--list'), { signal })
-  const said = (pattern: RegExp) => pattern.exec(stdout)?.[1]
+  const headerField = (pattern: RegExp) => pattern.exec(stdout)?.[1]
   const chain = startChain([pgRestore('--create', '--file=-')], { signal })
   try {
-    const script = await readScript(chain.stdout as Chunks)
+    const script = await summarizeScript(chain.stdout as Chunks)
     await chain.done
     const { createDatabase: _, command: __, ...parts } = script
-    requireFit({ ...parts, begins: true, complete: true })
-    const dump: Dump = { role: 'database', gzip: false, database: said(/^; {5}dbname: (.*)$/m) ?? '' }
-    const recorded = said(/^; Archive created at (.*)$/m)
+    requireImportable({ ...parts, begins: true, complete: true })
+    const dump: DumpFile = { role: 'database', gzip: false, database: headerField(/^; {5}dbname: (.*)$/m) ?? '' }
+    const recorded = headerField(/^; Archive created at (.*)$/m)
     return { dump: recorded === undefined ? dump : { ...dump, recorded }, script }
   } finally {
     await chain.stop()
@@ -134,15 +134,15 @@ async function readArchive(binDir: string, file: string, signal: AbortSignal): P
 }
 
 /** Accepts only a complete dump that fills one empty database. A script with `\connect` could write to another database. */
-function requireFit(script: Script): void {
+function requireImportable(script: ScriptSummary): void {
   const { begins, complete, cluster, createDatabase, command, drops, tables, filled, missingSchemas } = script
-  if (cluster) throw new NoDump('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')
-  if (!begins) throw new NoDump('it is not a script of pg_dump')
-  if (!complete) throw new NoDump('it is cut off: the last line of pg_dump is missing', true)
+  if (cluster) throw new NotImportableError('it is a dump of a whole server (pg_dumpall): only dumps of a single database can be imported')
+  if (!begins) throw new NotImportableError('it is not a script of pg_dump')
+  if (!complete) throw new NotImportableError('it is cut off: the last line of pg_dump is missing', true)
   if (createDatabase !== undefined || command !== undefined)
-    throw new NoDump(`it does more than fill a database: it has ${createDatabase ?? command}`)
-  if (drops !== undefined) throw new NoDump(`it drops objects first (--clean): ${drops}`)
-  if (missingSchemas.length > 0) throw new NoDump(`it has tables without their schemas: ${missingSchemas.join(', ')}`)
-  if (tables > 0 && filled === 0) throw new NoDump('it has only definitions, and no rows')
-  if (tables === 0 && filled > 0) throw new NoDump('it has only rows, and no definitions')
+    throw new NotImportableError(`it does more than fill a database: it has ${createDatabase ?? command}`)
+  if (drops !== undefined) throw new NotImportableError(`it drops objects first (--clean): ${drops}`)
+  if (missingSchemas.length > 0) throw new NotImportableError(`it has tables without their schemas: ${missingSchemas.join(', ')}`)
+  if (tables > 0 && filled === 0) throw new NotImportableError('it has only definitions, and no rows')
+  if (tables === 0 && filled > 0) throw new NotImportableError('it has only rows, and no definitions')
 }

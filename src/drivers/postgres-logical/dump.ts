@@ -7,81 +7,81 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSink, DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import type { Selection } from '../postgres-common/relations.ts'
-import type { Measured } from './archive.ts'
-import { type ArchivePart, archiveCommand, directoryCommand, type DumpOptions, scriptCommand } from './commands.ts'
-import { correctArchive } from './correct-archive.ts'
-import { answer, contentsBegun, cutting, measuredIn, measuring, measuringFolder } from './measured.ts'
-import { pieceFolder, type StoredPieces, storePieces } from './pieces.ts'
-import { blankServerNotes } from '../postgres-common/server-notes.ts'
-import { together } from './together.ts'
-import { warningsIn } from './warnings.ts'
+import type { TableSelection } from '../postgres-common/relations.ts'
+import type { DumpStats } from './archive.ts'
+import { type ArchivePart, archiveCommand, directoryCommand, type PgDumpOptions, scriptCommand } from './commands.ts'
+import { patchArchiveFile } from './correct-archive.ts'
+import { sendAnswer, waitForToc, splitStage, readDumpStats, measureStage, measureDirectoryCommand } from './measured.ts'
+import { pieceFolder, type ReusablePieces, storePieces } from './pieces.ts'
+import { blankAttverOptions } from '../postgres-common/server-notes.ts'
+import { runAllOrStop } from './together.ts'
+import { parseDumpWarnings } from './warnings.ts'
 
-export interface Dumping {
-  options: DumpOptions
+export interface DumpContext {
+  options: PgDumpOptions
   /** An existing folder for statistics files, archive pieces and directory-format dumps. */
   folder: string
   sink: ArtifactSink
   context: DriverContext
   /** Objects of the base recovery point that need not be uploaded again. */
-  stored: StoredPieces
+  stored: ReusablePieces
   onWarning(warning: string): void
 }
 
-export interface Dumped {
+export interface DumpResult {
   artifacts: Artifact[]
-  measured: Measured
+  measured: DumpStats
 }
 
-export interface Dump {
+export interface RunningDump {
   /** Resolves to the OIDs of the dumped tables once pg_dump has locked them all. Nothing is stored until `goOn` is called. */
   locked(): Promise<readonly number[]>
   /** Lets the dump be stored if `wanted` is true, and aborts it otherwise. */
   goOn(wanted: boolean): Promise<void>
-  finished: Promise<Dumped>
+  finished: Promise<DumpResult>
 }
 
 /** Describes one pg_dump run and the artifact that stores its output. */
-export interface Part {
+export interface DumpPart {
   part: string
   role: string
   required: boolean
   contents: ArchivePart
-  selection?: Selection
+  selection?: TableSelection
   /** If true, the part is stored as an SQL script instead of an archive. */
   script?: boolean
 }
 
-export function startDump(dumping: Dumping, { contents, selection, script, ...part }: Part): Dump {
+export function startDump(dumping: DumpContext, { contents, selection, script, ...part }: DumpPart): RunningDump {
   const { options, folder, sink, context, stored } = dumping
   const file = join(folder, `${part.part}.json`)
   const dump = archiveCommand(contents, options, selection)
-  const stages = [dump, measuring(file), ...(script ? [scriptCommand(options)] : [])]
+  const stages = [dump, measureStage(file), ...(script ? [scriptCommand(options)] : [])]
   const store = async () => {
     if (contents === 'database') {
       const pieces = pieceFolder(folder)
-      const onSaid = (text: string) => warningsIn(text).forEach(dumping.onWarning)
+      const onSaid = (text: string) => parseDumpWarnings(text).forEach(dumping.onWarning)
       const storing = {
-        stages: [dump, cutting(file, pieces, options.cutSizes)],
+        stages: [dump, splitStage(file, pieces, options.cutSizes)],
         folder: pieces,
         sink,
         stored,
         signal: context.signal,
         onSaid,
       }
-      return { artifacts: await storePieces(storing), measured: await measuredIn(file) }
+      return { artifacts: await storePieces(storing), measured: await readDumpStats(file) }
     }
-    const artifact = await sink.store({ ...part, stages, onSaid: (text) => warningsIn(text).forEach(dumping.onWarning) })
-    return { artifacts: [artifact], measured: await measuredIn(file) }
+    const artifact = await sink.store({ ...part, stages, onSaid: (text) => parseDumpWarnings(text).forEach(dumping.onWarning) })
+    return { artifacts: [artifact], measured: await readDumpStats(file) }
   }
-  return { finished: store(), locked: () => contentsBegun(file, context.signal), goOn: (wanted) => answer(file, wanted) }
+  return { finished: store(), locked: () => waitForToc(file, context.signal), goOn: (wanted) => sendAnswer(file, wanted) }
 }
 
 /**
  * Starts a parallel dump in the directory format, which needs local disk space. Each file is stored under its own name, so that `pg_restore
  * -Fd` can read the downloaded folder.
  */
-export function startDirectory(dumping: Dumping): Dump {
+export function startDirectoryDump(dumping: DumpContext): RunningDump {
   const { options, context } = dumping
   const folder = join(dumping.folder, 'dump')
   const file = join(dumping.folder, 'directory.json')
@@ -92,24 +92,24 @@ export function startDirectory(dumping: Dumping): Dump {
     await requireSpace(dumping.folder, options)
     const { stderr } = await run(directoryCommand(folder, options), { signal: context.signal })
     ended = true
-    warningsIn(stderr).forEach(dumping.onWarning)
-    await correctArchive(join(folder, 'toc.dat'), blankServerNotes)
-    await run(measuringFolder(folder, file), { signal: context.signal })
+    parseDumpWarnings(stderr).forEach(dumping.onWarning)
+    await patchArchiveFile(join(folder, 'toc.dat'), blankAttverOptions)
+    await run(measureDirectoryCommand(folder, file), { signal: context.signal })
     await answered.promise
-    return { artifacts: await storeFiles(dumping, folder), measured: await measuredIn(file) }
+    return { artifacts: await storeFiles(dumping, folder), measured: await readDumpStats(file) }
   }
   const locked = async () => {
     // pg_dump creates the first data file only after it has locked every table.
     const begun = async () => ended || (await readdir(folder).catch(() => [])).some((name) => /^\d+\.dat$/.test(name))
     await until(begun, { timeoutMs: 24 * 3_600_000, everyMs: 20, what: 'pg_dump to begin with rows', signal: context.signal })
-    const tables = await lockedBy(options)
-    return ended || tables.length === 0 ? contentsBegun(file, context.signal) : tables
+    const tables = await listLockedTables(options)
+    return ended || tables.length === 0 ? waitForToc(file, context.signal) : tables
   }
   const goOn = async (wanted: boolean) => (wanted ? answered.resolve() : answered.reject(new Error('the dump is not wanted')))
   return { finished: store(), locked, goOn }
 }
 
-async function lockedBy({ connection, applicationName }: DumpOptions): Promise<number[]> {
+async function listLockedTables({ connection, applicationName }: PgDumpOptions): Promise<number[]> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ oid: number }>(
       `select distinct l.relation::int8::float8 as oid from pg_catalog.pg_locks l join pg_catalog.pg_stat_activity a on a.pid = l.pid
@@ -120,7 +120,7 @@ async function lockedBy({ connection, applicationName }: DumpOptions): Promise<n
   })
 }
 
-async function storeFiles({ options, sink }: Dumping, folder: string): Promise<Artifact[]> {
+async function storeFiles({ options, sink }: DumpContext, folder: string): Promise<Artifact[]> {
   const names = (await readdir(folder)).sort()
   const artifacts: Artifact[] = []
   const store = async (): Promise<void> => {
@@ -130,7 +130,7 @@ async function storeFiles({ options, sink }: Dumping, folder: string): Promise<A
       await rm(file)
     }
   }
-  await together(
+  await runAllOrStop(
     Array.from({ length: Math.min(options.config.jobs, 4) }, () => store),
     async () => {
       names.length = 0
@@ -139,7 +139,7 @@ async function storeFiles({ options, sink }: Dumping, folder: string): Promise<A
   return artifacts.sort((a, b) => (a.part < b.part ? -1 : 1))
 }
 
-async function requireSpace(folder: string, { facts }: DumpOptions): Promise<void> {
+async function requireSpace(folder: string, { facts }: PgDumpOptions): Promise<void> {
   const { bavail, bsize } = await statfs(folder)
   if (bavail * bsize > facts.bytes) return
   throw new HoldfastError(

@@ -2,10 +2,10 @@
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Client } from '../postgres-common/connect.ts'
-import type { Selection } from '../postgres-common/relations.ts'
-import { identifier } from '../postgres-common/sql.ts'
+import type { TableSelection } from '../postgres-common/relations.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
 
-export interface DatabaseFacts {
+export interface DatabaseInfo {
   name: string
   owner: string
   encoding: string
@@ -34,8 +34,8 @@ export interface DatabaseFacts {
 }
 
 /** Reads the properties of the current database in one query. Needs only the CONNECT privilege. */
-export async function factsOf(client: Client): Promise<DatabaseFacts> {
-  const { rows } = await client.query<DatabaseFacts>(
+export async function readDatabaseInfo(client: Client): Promise<DatabaseInfo> {
+  const { rows } = await client.query<DatabaseInfo>(
     `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
        coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
@@ -49,12 +49,12 @@ export async function factsOf(client: Client): Promise<DatabaseFacts> {
        (select coalesce(jsonb_object_agg(extname, extversion), '{}') from pg_extension) as extensions
      from pg_database d where d.datname = current_database()`,
   )
-  return rows[0] as DatabaseFacts
+  return rows[0] as DatabaseInfo
 }
 
 /** The database properties that the manifest records for a restore. */
 export type RecordedDatabase = Pick<
-  DatabaseFacts,
+  DatabaseInfo,
   | 'name'
   | 'owner'
   | 'encoding'
@@ -72,10 +72,10 @@ export type RecordedDatabase = Pick<
 /** The fields that this driver adds to the manifest's `consistency`. */
 export interface RecordedSource {
   database: RecordedDatabase
-  selection: Selection
+  selection: TableSelection
 }
 
-export function recorded(facts: DatabaseFacts): RecordedDatabase {
+export function toRecordedDatabase(facts: DatabaseInfo): RecordedDatabase {
   const { name, owner, encoding, collate, ctype, provider, icuLocale, icuRules, searchPath, bytes, bootstrapRole, roles } = facts
   return {
     name,
@@ -98,7 +98,7 @@ export function recorded(facts: DatabaseFacts): RecordedDatabase {
  *
  * @throws INTEGRITY if the manifest lacks them.
  */
-export function recordedIn(manifest: Manifest): RecordedSource {
+export function readRecordedSource(manifest: Manifest): RecordedSource {
   const { database, selection } = manifest.consistency as Partial<RecordedSource>
   const object = `${manifest.source}/${manifest.id}`
   if (!database?.name || !selection)
@@ -109,15 +109,15 @@ export function recordedIn(manifest: Manifest): RecordedSource {
 /** Returns a CREATE DATABASE statement with the source's encoding and locale, for a server with the given `server_version_num`. */
 export function createDatabaseSql(name: string, database: RecordedDatabase, versionNumber: number): string {
   const { encoding, collate, ctype, provider, icuLocale, icuRules } = database
-  const libc = `create database ${identifier(name)} template template0 encoding ${literal(encoding)} lc_collate ${literal(collate)} lc_ctype ${literal(ctype)}`
+  const libc = `create database ${quoteIdentifier(name)} template template0 encoding ${quoteLiteral(encoding)} lc_collate ${quoteLiteral(collate)} lc_ctype ${quoteLiteral(ctype)}`
   if (versionNumber < 150_000) return libc
   // Always name the provider, or the database would inherit it from template0.
   if (provider === 'c') return `${libc} locale_provider libc`
-  if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${literal(icuLocale ?? 'C')}`
-  return `${libc} locale_provider icu icu_locale ${literal(icuLocale ?? '')}${icuRules ? ` icu_rules ${literal(icuRules)}` : ''}`
+  if (provider === 'b') return `${libc} locale_provider builtin builtin_locale ${quoteLiteral(icuLocale ?? 'C')}`
+  return `${libc} locale_provider icu icu_locale ${quoteLiteral(icuLocale ?? '')}${icuRules ? ` icu_rules ${quoteLiteral(icuRules)}` : ''}`
 }
 
 /** Returns `value` as an SQL string literal that is valid regardless of `standard_conforming_strings`. */
-export function literal(value: string): string {
+export function quoteLiteral(value: string): string {
   return value.includes('\\') ? ` E'${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'` : `'${value.replaceAll("'", "''")}'`
 }

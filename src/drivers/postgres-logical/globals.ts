@@ -32,7 +32,7 @@ export async function restoreGlobals(options: GlobalsOptions): Promise<string[]>
   const lines = Buffer.concat(chunks)
     .toString('utf8')
     .split('\n')
-    .filter((line) => (options.tablespaces || !TABLESPACE.test(line)) && !aboutKept(line, options.keep))
+    .filter((line) => (options.tablespaces || !TABLESPACE.test(line)) && !isAboutKeptRoles(line, options.keep))
     .map((line) => line.replace(LOCATION, "SET allow_in_place_tablespaces = on; $1 '';"))
   const failed = await runGlobals(options, lines)
   // Retry without GRANTED BY, because the grantor may be missing on this server or lack the privilege.
@@ -45,7 +45,7 @@ export async function restoreGlobals(options: GlobalsOptions): Promise<string[]>
 
 const GRANTED_BY = / GRANTED BY (?:"(?:[^"]|"")+"|[^\s;"]+);$/
 /** 42710 is duplicate_object. */
-const FAILED = /^psql:<stdin>:(?<at>\d+): ERROR: +(?!42710: role )\w{5}: (?<error>.*)$/gm
+const PSQL_ERROR = /^psql:<stdin>:(?<at>\d+): ERROR: +(?!42710: role )\w{5}: (?<error>.*)$/gm
 
 async function runGlobals(
   { connection, binDir, signal }: GlobalsOptions,
@@ -54,18 +54,18 @@ async function runGlobals(
   const env = psqlEnvironment(connection, { role: 'none', lc_messages: 'C', default_transaction_read_only: 'off' })
   const args = ['-X', '-q', '-w', '-v', 'VERBOSITY=verbose', '-v', 'ON_ERROR_STOP=0', '-f', '-']
   const { stderr } = await run({ program: join(binDir, 'psql'), args, env, stdin: lines.join('\n') }, { signal })
-  return [...stderr.matchAll(FAILED)].map(({ groups }) => ({
+  return [...stderr.matchAll(PSQL_ERROR)].map(({ groups }) => ({
     line: lines[Number(groups?.['at']) - 1] ?? '',
     error: groups?.['error'] ?? '',
   }))
 }
 
 const ROLE = '("(?:[^"]|"")+"|[^\\s;"]+)'
-const ABOUT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
-const MEMBER = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
+const ROLE_STATEMENT = new RegExp(`^(?:CREATE ROLE|ALTER ROLE|COMMENT ON ROLE) ${ROLE}`)
+const MEMBERSHIP_STATEMENT = new RegExp(`^GRANT ${ROLE} TO ${ROLE}`)
 
 /** Returns true if the statement affects only roles in `keep`. */
-function aboutKept(line: string, keep: ReadonlySet<string>): boolean {
-  const named = (ABOUT.exec(line) ?? MEMBER.exec(line))?.slice(1)
+function isAboutKeptRoles(line: string, keep: ReadonlySet<string>): boolean {
+  const named = (ROLE_STATEMENT.exec(line) ?? MEMBERSHIP_STATEMENT.exec(line))?.slice(1)
   return named?.every((role) => keep.has(role.startsWith('"') ? role.slice(1, -1).replaceAll('""', '"') : role)) ?? false
 }

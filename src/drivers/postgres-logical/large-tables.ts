@@ -7,32 +7,32 @@ import { from as copyFrom } from 'pg-copy-streams'
 import type { Artifact } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import { type Client, closeSession, connect } from '../postgres-common/connect.ts'
-import { type Entry, sqlNameOf } from './archive-head.ts'
+import { type TocEntry, qualifiedEntryName } from './archive-head.ts'
 import { sizesByEntry } from './pieces.ts'
-import type { Archive } from './second-pass.ts'
-import { together } from './together.ts'
+import type { ArchiveToc } from './second-pass.ts'
+import { runAllOrStop } from './together.ts'
 
 /** Returns the entries of tables that are stored in their own objects. There is at most one such table per object. */
-export function largeTables(entries: readonly Entry[], data: readonly Artifact[]): Entry[] {
+export function selectLargeTables(entries: readonly TocEntry[], data: readonly Artifact[]): TocEntry[] {
   const alone = new Set(data.map(({ blocks = [] }) => (blocks.length === 1 ? blocks[0]?.id : undefined)))
   // Skip extension tables, which already have rows and unique indexes. They must not be truncated, and parallel sessions could deadlock on
   // them.
-  const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(sqlNameOf))
-  return entries.filter((entry) => alone.has(entry.id) && created.has(sqlNameOf(entry)))
+  const created = new Set(entries.filter(({ kind }) => kind === 'TABLE').map(qualifiedEntryName))
+  return entries.filter((entry) => alone.has(entry.id) && created.has(qualifiedEntryName(entry)))
 }
 
 /**
  * Returns the large tables that span several objects and exceed one job's share of the data by 25 %. pg_restore loads each table in one
  * session, so its other jobs would be idle.
  */
-export function tablesToSplit(entries: readonly Entry[], data: readonly Artifact[], jobs: number): Entry[] {
+export function selectTablesToSplit(entries: readonly TocEntry[], data: readonly Artifact[], jobs: number): TocEntry[] {
   const objects = sizesByEntry(data)
-  const bytesOf = ({ id }: Entry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
+  const bytesOf = ({ id }: TocEntry) => (objects.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0)
   const share = entries.reduce((sum, entry) => sum + bytesOf(entry), 0) / jobs
-  return largeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
+  return selectLargeTables(entries, data).filter((entry) => (objects.get(entry.id)?.length ?? 0) > 1 && bytesOf(entry) > 1.25 * share)
 }
 
-interface Loading {
+interface SplitLoadOptions {
   connection: string
   database: string
   config: { binDir: string }
@@ -45,12 +45,17 @@ interface Loading {
  * Loads one table through `jobs` parallel COPY sessions. Returns false if the server rejected a row. The table is then still empty, and the
  * later pg_restore run reports the reason.
  */
-export async function loadSideBySide(load: Loading, archive: Archive, entry: Entry, signal: AbortSignal): Promise<boolean> {
+export async function loadTableInParallel(
+  load: SplitLoadOptions,
+  archive: ArchiveToc,
+  entry: TocEntry,
+  signal: AbortSignal,
+): Promise<boolean> {
   const list = join(load.dir, `large-${entry.id}`)
   await writeFile(list, `${entry.id};\n`)
   const args = ['--file=-', `--use-list=${list}`, archive.head]
   const script = startChain([{ program: join(load.config.binDir, 'pg_restore'), args }], { signal })
-  const batches = rowBatches(script.stdout)
+  const batches = readRowBatches(script.stdout)
   const encoding = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
   const failed = new AbortController()
   const sessions: Client[] = []
@@ -62,7 +67,7 @@ export async function loadSideBySide(load: Loading, archive: Archive, entry: Ent
     const options = { database: load.database, signal: AbortSignal.any([signal, failed.signal]) }
     while (sessions.length < load.jobs) sessions.push(await connect(load.connection, options))
     for (const client of sessions) await client.query(`${encoding} set xmloption = content; begin read write`)
-    const isFilled = await together(sessions.map(fill), async () => failed.abort()).then(
+    const isFilled = await runAllOrStop(sessions.map(fill), async () => failed.abort()).then(
       () => true,
       (error: unknown) => (error instanceof pg.DatabaseError ? false : Promise.reject(error)),
     )
@@ -79,9 +84,9 @@ const BEGIN = ' FROM stdin;\n'
 const END = '\\.\n'
 
 /** Yields batches of whole rows from the single COPY in a pg_restore script. Throws if the script ends before the end-of-data marker. */
-export async function* rowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
+export async function* readRowBatches(script: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
   let hasBegun = false
-  for await (let lines of wholeLines(script, batchBytes)) {
+  for await (let lines of batchWholeLines(script, batchBytes)) {
     if (!hasBegun) {
       hasBegun = lines.includes(BEGIN)
       if (!hasBegun) continue
@@ -95,7 +100,7 @@ export async function* rowBatches(script: AsyncIterable<Buffer>, batchBytes = BA
   throw new Error('pg_restore ended within the rows of a table')
 }
 
-async function* wholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
+async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
   let chunks: Buffer[] = []
   let bytes = 0
   for await (const chunk of stream) {

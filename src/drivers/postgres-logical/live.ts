@@ -5,58 +5,62 @@ import { join } from 'node:path'
 import { requireConfirmed } from '../common/confirm.ts'
 import type { LogicalSourceConfig } from './config.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { stamp } from '../../core/ids.ts'
+import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import { markAsUsed, removeForgotten } from '../common/forgotten.ts'
-import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice, Swapped } from '../driver.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../common/forgotten.ts'
+import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
 import { type Client, describeConnection, withClient, withDatabase } from '../postgres-common/connect.ts'
-import { identifier, within63 } from '../postgres-common/sql.ts'
-import { recordedIn } from './facts.ts'
+import { quoteIdentifier, appendIdentifierSuffix } from '../postgres-common/sql.ts'
+import { readRecordedSource } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
-import { cronLeftOut, hasCron, isOfCron } from './pg-cron.ts'
-import { piecesOf } from './pieces.ts'
-import { type ReadySource, readyToLoad } from './programs.ts'
-import { copyProperties, copySettings, copyTablespace, dropDatabase } from './properties.ts'
-import { MISSING, NOT_VALID } from './second-pass.ts'
+import { cronOmittedWarning, hasCron, isCronEntry } from './pg-cron.ts'
+import { findSplitArchive } from './pieces.ts'
+import { type ResolvedLogicalConfig, resolveLoadPrograms } from './programs.ts'
+import { copyDatabaseProperties, copyDatabaseSettings, copyTablespace, dropDatabase } from './properties.ts'
+import { MISSING_WARNING, NOT_VALID_WARNING } from './second-pass.ts'
 import { requireServerSpace } from '../postgres-common/server-space.ts'
-import { dropSlots, replicationEffects, stoppedSubscriptions } from './slots.ts'
-import { swapNames } from './swap.ts'
-import { contentAssertions } from './verify.ts'
-import { lackingIn } from './views.ts'
+import { dropSlots, describeReplicationEffects, describeStoppedSubscriptions } from './slots.ts'
+import { swapDatabaseNames } from './swap.ts'
+import { checkContent } from './verify.ts'
+import { listIncompleteObjects } from './views.ts'
 
 /** Hook with which another driver modifies the staging database, after it is verified and before the swap. */
-export type Finish = (connection: string, manifest: Manifest, choice: RestoreChoice) => Promise<void>
+export type StagingHook = (connection: string, manifest: Manifest, choice: DriverRestoreOptions) => Promise<void>
 
 /**
  * Creates the in-place restore steps for the database of `connection`. The connection must be a superuser's, to the primary. The replaced
  * database is kept under another name.
  */
-export function createLive(config: LogicalSourceConfig, connection: string, finish: Finish = async () => {}): LiveRestore {
+export function createLogicalInPlaceRestore(
+  config: LogicalSourceConfig,
+  connection: string,
+  finish: StagingHook = async () => {},
+): InPlaceRestore {
   return {
-    fingerprint: () => fingerprintOf(connection),
+    fingerprint: () => readDatabaseFingerprint(connection),
     async check(manifest, confirm) {
-      requireWhole(manifest)
+      requireFullBackup(manifest)
       await withClient(connection, {}, async (client) => {
-        await requireFit(client, connection, manifest.source)
-        await requireServerSpace(client, recordedIn(manifest).database.bytes)
+        await requirePrimarySuperuser(client, connection, manifest.source)
+        await requireServerSpace(client, readRecordedSource(manifest).database.bytes)
       })
       await requireWorkerSpace(config, manifest)
       // Check the confirmation last. Its error prints the command to run, which must not then fail another check.
-      await requireDatabase(connection, manifest, confirm)
+      await requireConfirmedDatabase(connection, manifest, confirm)
     },
     restoreAside: (context, manifest, source, place) =>
-      restoreAside({ config, connection, finish: (made) => finish(made, manifest, place?.choice ?? {}) }, context, manifest, source),
-    swap: (manifest, confirm, oid) => swap(connection, manifest, confirm, oid),
+      stageDatabase({ config, connection, finish: (made) => finish(made, manifest, place?.choice ?? {}) }, context, manifest, source),
+    swap: (manifest, confirm, oid) => commitStagingDatabase(connection, manifest, confirm, oid),
     async removeAside(manifest) {
-      const { name, maintenance } = await liveDatabase(connection)
-      await withClient(connection, { database: maintenance }, (client) => dropDatabase(client, asideName(name, manifest)))
+      const { name, maintenance } = await readDatabaseNames(connection)
+      await withClient(connection, { database: maintenance }, (client) => dropDatabase(client, stagingDatabaseName(name, manifest)))
     },
   }
 }
 
 /** Returns `<system identifier>/<database>/<oid>`, which uniquely identifies the database. */
-export async function fingerprintOf(connection: string): Promise<string> {
+export async function readDatabaseFingerprint(connection: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ fingerprint: string }>(
       `select (select system_identifier from pg_control_system()) || '/' || datname || '/' || oid as fingerprint from pg_database where datname = current_database()`,
@@ -71,19 +75,24 @@ export async function fingerprintOf(connection: string): Promise<string> {
  *
  * @throws CONFIRM_MISMATCH if it is not. The error has the correct command and describes the effects of the restore.
  */
-export async function requireDatabase(connection: string, manifest: Manifest, confirm: string, { isWhole = true } = {}): Promise<void> {
+export async function requireConfirmedDatabase(
+  connection: string,
+  manifest: Manifest,
+  confirm: string,
+  { isWhole = true } = {},
+): Promise<void> {
   const target = `the live database ${describeConnection(connection)} has`
-  const effects = isWhole ? ['it loses all writes since the backup', ...(await withClient(connection, {}, replicationEffects))] : []
+  const effects = isWhole ? ['it loses all writes since the backup', ...(await withClient(connection, {}, describeReplicationEffects))] : []
   if (isWhole && hasCron(manifest)) effects.push('pg_cron is left out, so its jobs stop until you restore them')
   const meaning = `this is the database to replace${effects.length > 0 ? ` (${effects.join('; ')})` : ''}`
-  requireConfirmed(manifest, confirm, { fingerprint: await fingerprintOf(connection), target, meaning })
+  requireConfirmed(manifest, confirm, { fingerprint: await readDatabaseFingerprint(connection), target, meaning })
 }
 
 /** Rejects partial backups, because replacing the database with one would lose all other data. */
-function requireWhole(manifest: Manifest): void {
-  const { schemas, tables, excludeTables } = recordedIn(manifest).selection
+function requireFullBackup(manifest: Manifest): void {
+  const { schemas, tables, excludeTables } = readRecordedSource(manifest).selection
   const rows =
-    piecesOf(manifest) !== undefined ||
+    findSplitArchive(manifest) !== undefined ||
     manifest.artifacts.some(({ role }) => ['database', 'directory-entry', 'data', 'plain'].includes(role))
   if (rows && !schemas?.length && !tables?.length && !excludeTables?.length) return
   const object = `${manifest.source}/${manifest.id}`
@@ -94,19 +103,19 @@ function requireWhole(manifest: Manifest): void {
   )
 }
 
-async function requireFit(client: Client, connection: string, source: string): Promise<void> {
+async function requirePrimarySuperuser(client: Client, connection: string, source: string): Promise<void> {
   const {
-    rows: [is],
+    rows: [session],
   } = await client.query<{ superuser: boolean; replica: boolean }>(
     `select current_setting('is_superuser') = 'on' as superuser, pg_is_in_recovery() as replica`,
   )
   const object = describeConnection(connection)
-  if (is?.replica)
+  if (session?.replica)
     throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${object} in place: it is a replica`, {
       object,
       next: 'connect the source to the primary',
     })
-  if (!is?.superuser)
+  if (!session?.superuser)
     throw new HoldfastError(
       'SOURCE_UNFIT',
       `Cannot restore ${object} in place: its role is not a superuser, and could not give the tables back to their owners`,
@@ -117,23 +126,23 @@ async function requireFit(client: Client, connection: string, source: string): P
     )
 }
 
-async function restoreAside(
+async function stageDatabase(
   { config, connection, finish }: { config: LogicalSourceConfig; connection: string; finish(made: string): Promise<void> },
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
 ): Promise<{ database: string; oid: string; bytes: number; warnings?: string[] }> {
-  const { name, maintenance } = await liveDatabase(connection)
-  const database = asideName(name, manifest)
+  const { name, maintenance } = await readDatabaseNames(connection)
+  const database = stagingDatabaseName(name, manifest)
   const server = withDatabase(connection, maintenance)
   const root = config.scratchDir ?? tmpdir()
-  await removeForgotten(root, 'holdfast-load-')
+  await removeAbandonedDirs(root, 'holdfast-load-')
   const dir = join(root, `holdfast-load-${manifest.source}-${manifest.id}`)
-  const ready = await readyToLoad(config, connection, manifest)
-  let made: string | undefined
+  const ready = await resolveLoadPrograms(config, connection, manifest)
+  let stagingOid: string | undefined
   await rm(dir, { recursive: true, force: true })
   await mkdir(dir, { recursive: true, mode: 0o700 })
-  const done = markAsUsed(dir)
+  const done = keepDirAlive(dir)
   try {
     await withClient(server, {}, (client) => dropDatabase(client, database))
     const load = {
@@ -144,27 +153,31 @@ async function restoreAside(
       database,
       dir,
       jobs: config.jobs,
-      ...(hasCron(manifest) && { leaveOut: isOfCron }),
+      ...(hasCron(manifest) && { leaveOut: isCronEntry }),
     }
     const roles = await loadRoles(load, context, { keepExisting: true })
-    const onMade = async () => {
-      made = await oidOf(server, database)
+    const onCreated = async () => {
+      stagingOid = await findDatabaseOid(server, database)
       await withClient(server, {}, async (client) => {
         await copyTablespace(client, name, database)
         // Retried statements and materialized views need the search path. Other settings could break the load, so they are copied
         // afterwards.
-        await copySettings(client, name, database, 'search_path')
+        await copyDatabaseSettings(client, name, database, 'search_path')
       })
     }
-    const lacking = [...roles, ...(await loadDatabase(load, context, onMade))]
-    await withClient(server, {}, (client) => copyProperties(client, name, database))
-    await requireEqual(ready, context, manifest, { connection: withDatabase(connection, database), database, lacking })
+    const loadWarnings = [...roles, ...(await loadDatabase(load, context, onCreated))]
+    await withClient(server, {}, (client) => copyDatabaseProperties(client, name, database))
+    await verifyStagingDatabase(ready, context, manifest, {
+      connection: withDatabase(connection, database),
+      database,
+      lacking: loadWarnings,
+    })
     await finish(withDatabase(connection, database))
-    if (made === undefined || made !== (await oidOf(server, database))) throw madeAgain(database)
-    const warnings = [...roles, ...(hasCron(manifest) ? [cronLeftOut(manifest)] : [])]
+    if (stagingOid === undefined || stagingOid !== (await findDatabaseOid(server, database))) throw stagingReplacedError(database)
+    const warnings = [...roles, ...(hasCron(manifest) ? [cronOmittedWarning(manifest)] : [])]
     return {
       database,
-      oid: made,
+      oid: stagingOid,
       ...(warnings.length > 0 && { warnings }),
       bytes: await withClient(server, {}, async (client) =>
         Number((await client.query<{ bytes: string }>('select pg_database_size($1)::text as bytes', [database])).rows[0]?.bytes),
@@ -172,7 +185,7 @@ async function restoreAside(
     }
   } catch (error) {
     // The live database is unchanged. Drop the staging database, unless a later attempt has recreated it under the same name.
-    if (made !== undefined && made === (await oidOf(server, database)))
+    if (stagingOid !== undefined && stagingOid === (await findDatabaseOid(server, database)))
       await withClient(server, {}, (client) => dropDatabase(client, database))
     throw orCancelled(error, context.signal, `the restore into ${database}`, database)
   } finally {
@@ -181,7 +194,7 @@ async function restoreAside(
   }
 }
 
-async function oidOf(server: string, database: string): Promise<string | undefined> {
+async function findDatabaseOid(server: string, database: string): Promise<string | undefined> {
   return withClient(
     server,
     {},
@@ -190,25 +203,25 @@ async function oidOf(server: string, database: string): Promise<string | undefin
   )
 }
 
-async function requireEqual(
-  config: ReadySource,
+async function verifyStagingDatabase(
+  config: ResolvedLogicalConfig,
   context: DriverContext,
   manifest: Manifest,
   { connection, database, lacking }: { connection: string; database: string; lacking: readonly string[] },
 ): Promise<void> {
-  const assertions = await contentAssertions(config, context, manifest, { kind: 'live', dir: '', connection, database }, 'full')
+  const assertions = await checkContent(config, context, manifest, { kind: 'live', dir: '', connection, database }, 'full')
   // All definitions share one hash. Accept a mismatch only if no object is missing and there is a known cause: omitted pg_cron or a NOT
   // VALID constraint.
-  const isComplete = !lacking.some((warning) => MISSING.test(warning))
-  const mayDiffer = isComplete && (hasCron(manifest) || lacking.some((warning) => NOT_VALID.test(warning)))
+  const isComplete = !lacking.some((warning) => MISSING_WARNING.test(warning))
+  const mayDiffer = isComplete && (hasCron(manifest) || lacking.some((warning) => NOT_VALID_WARNING.test(warning)))
   const isExpected = (name: string) => (name === 'definitions' ? mayDiffer : hasCron(manifest) && /^(?:table|sequence) cron\./.test(name))
-  const red = assertions.filter(({ ok, name }) => !ok && !isExpected(name))
-  if (red.length === 0) return
+  const failed = assertions.filter(({ ok, name }) => !ok && !isExpected(name))
+  if (failed.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',
     `Cannot put ${manifest.source}/${manifest.id} in place, because it does not come back whole on this server: ${[
       ...lacking,
-      ...red.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`),
+      ...failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`),
     ]
       .slice(0, 5)
       .join('; ')}`,
@@ -219,40 +232,40 @@ async function requireEqual(
   )
 }
 
-async function swap(connection: string, manifest: Manifest, confirm: string, oid?: string): Promise<Swapped> {
-  const { name, maintenance } = await liveDatabase(connection)
-  const ended = async (keptAs: string, lacked: readonly string[] = []): Promise<Swapped> => {
-    const warnings = (await withClient(connection, {}, lackingIn)).filter((what) => !lacked.includes(what))
+async function commitStagingDatabase(connection: string, manifest: Manifest, confirm: string, oid?: string): Promise<InPlaceCommitResult> {
+  const { name, maintenance } = await readDatabaseNames(connection)
+  const finishCommit = async (keptAs: string, previousProblems: readonly string[] = []): Promise<InPlaceCommitResult> => {
+    const warnings = (await withClient(connection, {}, listIncompleteObjects)).filter((what) => !previousProblems.includes(what))
     const notes = await withClient(connection, { database: maintenance }, async (client) => [
-      keptNote(keptAs),
+      describeKeptDatabase(keptAs),
       ...(await dropSlots(client, keptAs, name)),
-      ...(await stoppedSubscriptions(client, keptAs, name)),
+      ...(await describeStoppedSubscriptions(client, keptAs, name)),
     ])
     return { database: name, keptAs, notes, ...(warnings.length > 0 && { warnings }) }
   }
-  const keptAs = await keptUnder(connection, maintenance, confirm, name)
-  if (keptAs) return ended(keptAs)
-  await requireDatabase(connection, manifest, confirm)
-  const aside = asideName(name, manifest)
-  const kept = within63(name, `_pre_restore_${stamp(new Date()).slice(0, 15).replace('T', '_')}`)
+  const keptAs = await findKeptDatabase(connection, maintenance, confirm, name)
+  if (keptAs) return finishCommit(keptAs)
+  await requireConfirmedDatabase(connection, manifest, confirm)
+  const staging = stagingDatabaseName(name, manifest)
+  const kept = appendIdentifierSuffix(name, `_pre_restore_${formatKeyTimestamp(new Date()).slice(0, 15).replace('T', '_')}`)
   await withClient(connection, { database: maintenance }, async (client) => {
-    const { rows } = await client.query<{ oid: string }>('select oid::text as oid from pg_database where datname = $1', [aside])
-    if (rows[0] && oid !== undefined && rows[0].oid !== oid) throw madeAgain(aside)
+    const { rows } = await client.query<{ oid: string }>('select oid::text as oid from pg_database where datname = $1', [staging])
+    if (rows[0] && oid !== undefined && rows[0].oid !== oid) throw stagingReplacedError(staging)
     if (!rows[0])
-      throw new HoldfastError('NOT_FOUND', `Cannot put the restored database in place: ${aside} is missing`, {
-        object: aside,
+      throw new HoldfastError('NOT_FOUND', `Cannot put the restored database in place: ${staging} is missing`, {
+        object: staging,
         next: 'start the restore again',
       })
   })
-  const lacked = await withClient(connection, {}, lackingIn)
-  await swapNames({ connection, maintenance, live: name, aside, kept, ...(oid !== undefined && { oid }) })
-  return ended(kept, lacked)
+  const previousProblems = await withClient(connection, {}, listIncompleteObjects)
+  await swapDatabaseNames({ connection, maintenance, live: name, aside: staging, kept, ...(oid !== undefined && { oid }) })
+  return finishCommit(kept, previousProblems)
 }
 
-const keptNote = (name: string): string =>
-  `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${identifier(name)} allow_connections true; to delete it: drop database ${identifier(name)}`
+const describeKeptDatabase = (name: string): string =>
+  `the old database is kept with all writes since the backup, and refuses connections. To look at it: alter database ${quoteIdentifier(name)} allow_connections true; to delete it: drop database ${quoteIdentifier(name)}`
 
-function madeAgain(database: string): HoldfastError {
+function stagingReplacedError(database: string): HoldfastError {
   return new HoldfastError('STORE_CONFLICT', `Cannot continue with ${database}: another attempt of this restore replaced it`, {
     object: database,
     next: 'start the restore again',
@@ -260,7 +273,7 @@ function madeAgain(database: string): HoldfastError {
 }
 
 /** Detects a swap by an earlier attempt. Returns the new name of the confirmed database if it has already been renamed. */
-async function keptUnder(connection: string, maintenance: string, confirm: string, name: string): Promise<string | undefined> {
+async function findKeptDatabase(connection: string, maintenance: string, confirm: string, name: string): Promise<string | undefined> {
   return withClient(connection, { database: maintenance }, async (client) => {
     const { rows } = await client.query<{ kept: string }>(
       `select datname::text as kept from pg_database
@@ -272,7 +285,7 @@ async function keptUnder(connection: string, maintenance: string, confirm: strin
 }
 
 /** Returns the name of the live database, and a maintenance database to connect to during the rename. */
-async function liveDatabase(connection: string): Promise<{ name: string; maintenance: string }> {
+async function readDatabaseNames(connection: string): Promise<{ name: string; maintenance: string }> {
   const name = await withClient(
     connection,
     {},
@@ -281,8 +294,8 @@ async function liveDatabase(connection: string): Promise<{ name: string; mainten
   return { name, maintenance: name === 'postgres' ? 'template1' : 'postgres' }
 }
 
-function asideName(name: string, manifest: Manifest): string {
-  return within63(name, `_restore_${manifest.id}`)
+function stagingDatabaseName(name: string, manifest: Manifest): string {
+  return appendIdentifierSuffix(name, `_restore_${manifest.id}`)
 }
 
 async function requireWorkerSpace(config: LogicalSourceConfig, manifest: Manifest): Promise<void> {

@@ -7,22 +7,22 @@ import type { Command } from '../../process/command.ts'
 import { withDatabase } from '../postgres-common/connect.ts'
 import { programEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
-import { type Entry, type Section, sqlNameOf } from './archive-head.ts'
-import { correctArchive } from './correct-archive.ts'
-import { type Freezable, withFreeze } from './freeze.ts'
-import { largeTables, loadSideBySide, tablesToSplit } from './large-tables.ts'
-import { isKey, restoreInParallel } from './parallel.ts'
-import { piecesOf } from './pieces.ts'
-import type { ReadySource } from './programs.ts'
-import { runRestore } from './refused.ts'
-import { refusedDefinitions } from './refused-definitions.ts'
+import { type TocEntry, type ArchiveSection, qualifiedEntryName } from './archive-head.ts'
+import { patchArchiveFile } from './correct-archive.ts'
+import { type FreezableArchive, withFreeze } from './freeze.ts'
+import { selectLargeTables, loadTableInParallel, selectTablesToSplit } from './large-tables.ts'
+import { isIndexOrConstraint, restoreInParallel } from './parallel.ts'
+import { findSplitArchive } from './pieces.ts'
+import type { ResolvedLogicalConfig } from './programs.ts'
+import { runPgRestore } from './refused.ts'
+import { matchRejectedDefinitions } from './refused-definitions.ts'
 import { prepareReload } from './refused-rows.ts'
 import { reloadRows } from './reload-rows.ts'
-import { holdsRowsOf, isRows, tablesCalled } from './rows-of.ts'
-import { type Archive, MISSING_ROWS, makeAgain, missing, NOT_VALID } from './second-pass.ts'
+import { isDataOfTables, isDataKind, resolveTableNames } from './rows-of.ts'
+import { type ArchiveToc, MISSING_ROWS_WARNING, retryDefinitions, formatMissingWarnings, NOT_VALID_WARNING } from './second-pass.ts'
 
-export interface ArchiveLoad {
-  config: ReadySource
+export interface ArchiveLoadOptions {
+  config: ResolvedLogicalConfig
   manifest: Manifest
   /** A superuser connection to any database of the server. */
   connection: string
@@ -36,25 +36,25 @@ export interface ArchiveLoad {
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[] | undefined
   /** Returns true for entries to skip. */
-  leaveOut?: (entry: Entry) => boolean
+  leaveOut?: (entry: TocEntry) => boolean
 }
 
-export interface LocalArchive extends Archive, Freezable {
+export interface LocalArchive extends ArchiveToc, FreezableArchive {
   /** The file or folder to pass to pg_restore. */
   path: string
 }
 
-interface Pass {
+interface RestorePass {
   /** Sections are restored one at a time, because retried objects must exist before the next section starts. */
-  section?: Section
+  section?: ArchiveSection
   /** Defaults to all entries. */
-  entries?: readonly Entry[] | undefined
+  entries?: readonly TocEntry[] | undefined
   /** If true, pg_restore also creates the database. */
   creates?: boolean | undefined
   /** Disables triggers, for when foreign keys already exist but the referenced rows do not. */
   unchecked?: boolean | undefined
   /** Rows to load with COPY FREEZE. */
-  frozen?: readonly Entry[]
+  frozen?: readonly TocEntry[]
 }
 
 export const NO_TRIGGERS = { session_replication_role: 'replica' }
@@ -63,30 +63,40 @@ export const NO_TRIGGERS = { session_replication_role: 'replica' }
  * Restores data and indexes with parallel jobs and everything else serially, then retries the entries that the server rejected. Returns a
  * warning for each object that is missing or NOT VALID.
  */
-export async function restorePass(load: ArchiveLoad, archive: LocalArchive, pass: Pass, signal: AbortSignal): Promise<string[]> {
+export async function runRestorePass(
+  load: ArchiveLoadOptions,
+  archive: LocalArchive,
+  pass: RestorePass,
+  signal: AbortSignal,
+): Promise<string[]> {
   const { section, creates, unchecked, frozen = [] } = pass
-  const place = { ...load, signal }
-  const restore = async (run: Run) => runRestore(await restoreCommand(load, archive, { creates, unchecked, ...run }), signal)
-  if (archive.entries.length === 0) return missing((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
+  const target = { ...load, signal }
+  const restore = async (run: RestoreRun) => runPgRestore(await restoreCommand(load, archive, { creates, unchecked, ...run }), signal)
+  if (archive.entries.length === 0) return formatMissingWarnings((await restore({ args: section ? [`--section=${section}`] : [] })).refused)
 
   const wanted = (pass.entries ?? archive.entries).filter((entry) => (!section || entry.section === section) && !load.leaveOut?.(entry))
-  const inParallel = async (entries: readonly Entry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
+  const inParallel = async (entries: readonly TocEntry[]) => (await restore({ entries, args: [`--jobs=${load.jobs}`] })).isClean
   const { rest, refused } = await withFreeze(archive, frozen, async () => {
-    const entries = load.jobs > 1 ? await restoreInParallel(place, wanted, inParallel) : wanted
+    const entries = load.jobs > 1 ? await restoreInParallel(target, wanted, inParallel) : wanted
     return { rest: entries, refused: entries.length > 0 ? (await restore({ entries })).refused : [] }
   })
 
-  const loadRows = async (entry: Entry) =>
+  const loadRows = async (entry: TocEntry) =>
     (await restore({ entries: [entry], args: entry.owner === '' ? [] : [`--role=${entry.owner}`], unchecked: true })).refused[0]?.error
-  const rows = await prepareReload(place, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
-  const reloaded = rows.again.length > 0 ? await withDatabasePath(archive, () => reloadRows({ ...place, load: loadRows }, rows.again)) : []
-  const definitions = refusedDefinitions(rest, refused)
-  return [...reloaded, ...missing([...rows.unknown, ...definitions.unknown]), ...(await makeAgain(place, definitions.again))]
+  const rows = await prepareReload(target, [...archive.entries.filter(({ kind }) => kind === 'TABLE'), ...rest], refused)
+  const reloaded =
+    rows.again.length > 0 ? await withDatabaseSearchPath(archive, () => reloadRows({ ...target, load: loadRows }, rows.again)) : []
+  const definitions = matchRejectedDefinitions(rest, refused)
+  return [
+    ...reloaded,
+    ...formatMissingWarnings([...rows.unknown, ...definitions.unknown]),
+    ...(await retryDefinitions(target, definitions.again)),
+  ]
 }
 
-type Run = Pick<Pass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
+type RestoreRun = Pick<RestorePass, 'entries' | 'creates' | 'unchecked'> & { args?: string[] }
 
-async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Run): Promise<Command> {
+async function restoreCommand(load: ArchiveLoadOptions, { path }: LocalArchive, run: RestoreRun): Promise<Command> {
   const { config, database, dir, quarantined } = load
   const args = [...(run.args ?? []), ...(run.creates ? ['--create', '--dbname=template1'] : [`--dbname=${databaseArgument(database)}`])]
   if (quarantined) args.push('--no-tablespaces')
@@ -103,57 +113,62 @@ async function restoreCommand(load: ArchiveLoad, { path }: LocalArchive, run: Ru
 }
 
 /** Patches the archive while `restore` runs, so that it uses the database's search path instead of an empty one. */
-async function withDatabasePath<T>({ head, entries }: Archive, restore: () => Promise<T>): Promise<T> {
-  const write = (text = '') => correctArchive(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
+async function withDatabaseSearchPath<T>({ head, entries }: ArchiveToc, restore: () => Promise<T>): Promise<T> {
+  const write = (text = '') => patchArchiveFile(head, (sql, kind) => kind === 'SEARCHPATH' && sql.fill(' ').write(text))
   await write('RESET search_path;')
   return restore().finally(() => write(entries.find(({ kind }) => kind === 'SEARCHPATH')?.sql))
 }
 
 /** Restores rows, indexes and constraints. The tables must already exist. */
-export async function restoreContents(load: ArchiveLoad, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
+export async function restoreContents(load: ArchiveLoadOptions, archive: LocalArchive, signal: AbortSignal): Promise<string[]> {
   if (!load.tables) return restoreRows(load, archive, archive.entries, signal)
-  const tables = tablesCalled(archive.entries, load.tables, load.manifest)
-  const wanted = archive.entries.filter((entry) => !isRows(entry.kind) || holdsRowsOf(tables, entry))
-  const hasPartitions = wanted.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(sqlNameOf(entry)))
+  const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
+  const wanted = archive.entries.filter((entry) => !isDataKind(entry.kind) || isDataOfTables(tables, entry))
+  const hasPartitions = wanted.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
   const warnings = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, wanted, signal)
-  const lost = warnings.find((warning) => MISSING_ROWS.test(warning))
+  const lost = warnings.find((warning) => MISSING_ROWS_WARNING.test(warning))
   if (lost !== undefined)
     throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${load.tables.join(', ')}: ${lost}`, {
       object: load.manifest.id,
       next: 'correct what the message names, or restore another recovery point',
     })
   // A foreign key or CHECK constraint may need rows of tables that were not loaded. A table restore validates them in the target database.
-  return warnings.filter((warning) => !NOT_VALID.test(warning))
+  return warnings.filter((warning) => !NOT_VALID_WARNING.test(warning))
 }
 
-async function restoreRows(load: ArchiveLoad, archive: LocalArchive, wanted: readonly Entry[], signal: AbortSignal): Promise<string[]> {
-  const data = piecesOf(load.manifest)?.data ?? []
+async function restoreRows(
+  load: ArchiveLoadOptions,
+  archive: LocalArchive,
+  wanted: readonly TocEntry[],
+  signal: AbortSignal,
+): Promise<string[]> {
+  const data = findSplitArchive(load.manifest)?.data ?? []
   let left = wanted
-  for (const table of tablesToSplit(wanted, data, load.jobs))
-    if (await loadSideBySide(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
+  for (const table of selectTablesToSplit(wanted, data, load.jobs))
+    if (await loadTableInParallel(load, archive, table, signal)) left = left.filter((entry) => entry !== table)
   return [
-    ...(await restorePass(load, archive, { section: 'data', entries: left, frozen: largeTables(left, data) }, signal)),
-    ...(await restorePass(load, archive, { section: 'post-data', entries: left }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: left, frozen: selectLargeTables(left, data) }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: left }, signal)),
   ]
 }
 
 /** Creates keys before loading rows, because before PostgreSQL 18 a partitioned table cannot have a NOT VALID foreign key. */
 async function restoreKeysFirst(
-  load: ArchiveLoad,
+  load: ArchiveLoadOptions,
   archive: LocalArchive,
-  wanted: readonly Entry[],
+  wanted: readonly TocEntry[],
   signal: AbortSignal,
 ): Promise<string[]> {
-  const { keys = [], rest = [] } = Object.groupBy(wanted, (entry) => (isKey(entry) ? 'keys' : 'rest'))
+  const { keys = [], rest = [] } = Object.groupBy(wanted, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   return [
-    ...(await restorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
-    ...(await restorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),
-    ...(await restorePass(load, archive, { section: 'post-data', entries: rest }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: keys }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'data', entries: rest, unchecked: true }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'post-data', entries: rest }, signal)),
   ]
 }
 
 /** Returns the environment for a load. It overrides role and database settings, which are meant for the source's applications. */
-export function loadEnvironment(load: ArchiveLoad, more: Record<string, string> = {}): Record<string, string> {
+export function loadEnvironment(load: ArchiveLoadOptions, more: Record<string, string> = {}): Record<string, string> {
   return programEnvironment(withDatabase(load.connection, load.database), {
     // A job may be idle while another builds an index. Servers before PostgreSQL 14 reject this setting.
     ...(Number.parseInt(load.manifest.versions['postgresql'] ?? '', 10) >= 14 && { idle_session_timeout: '0' }),

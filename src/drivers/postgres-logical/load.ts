@@ -5,18 +5,18 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { identifier } from '../postgres-common/sql.ts'
-import type { Entry } from './archive-head.ts'
-import { createDatabaseSql, recordedIn } from './facts.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
+import type { TocEntry } from './archive-head.ts'
+import { createDatabaseSql, readRecordedSource } from './facts.ts'
 import { FREEZE_BYTES } from './freeze.ts'
 import { restoreGlobals } from './globals.ts'
-import { type ArchiveLoad, type LocalArchive, restoreContents, restorePass } from './load-archive.ts'
+import { type ArchiveLoadOptions, type LocalArchive, restoreContents, runRestorePass } from './load-archive.ts'
 import { loadScript } from './load-script.ts'
-import { piecesOf, putTogether } from './pieces.ts'
-import { rowsOf } from './rows-of.ts'
-import { fillViews, makeLoadable } from './views.ts'
+import { findSplitArchive, assembleArchive } from './pieces.ts'
+import { findDataEntryIds } from './rows-of.ts'
+import { refreshViews, prepareArchive } from './views.ts'
 
-export interface Load extends ArchiveLoad {
+export interface DatabaseLoadOptions extends ArchiveLoadOptions {
   source: ArtifactSource
 }
 
@@ -25,7 +25,7 @@ export interface Load extends ArchiveLoad {
  * which is meant for isolated instances, tablespaces are created too, because the database may refer to them.
  */
 export async function loadRoles(
-  { config, manifest, source, connection }: Load,
+  { config, manifest, source, connection }: DatabaseLoadOptions,
   { signal }: DriverContext,
   { keepExisting = false, tablespaces = false } = {},
 ): Promise<string[]> {
@@ -38,20 +38,20 @@ export async function loadRoles(
       binDir: config.binDir,
       signal,
       tablespaces,
-      keep: new Set(keepExisting ? await rolesOf(connection) : []),
+      keep: new Set(keepExisting ? await listRoles(connection) : []),
     })
   // Without a globals artifact, only the role names are known.
   await withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ role: string }>(
       'select role from unnest($1::text[]) role where not exists (select from pg_roles where rolname = role)',
-      [recordedIn(manifest).database.roles],
+      [readRecordedSource(manifest).database.roles],
     )
-    for (const { role } of rows) await client.query(`create role ${identifier(role)} nologin`)
+    for (const { role } of rows) await client.query(`create role ${quoteIdentifier(role)} nologin`)
   })
   return []
 }
 
-async function rolesOf(connection: string): Promise<string[]> {
+async function listRoles(connection: string): Promise<string[]> {
   return withClient(connection, {}, async (client) =>
     (await client.query<{ role: string }>('select rolname::text as role from pg_roles')).rows.map(({ role }) => role),
   )
@@ -62,13 +62,17 @@ async function rolesOf(connection: string): Promise<string[]> {
  *
  * @param onCreated - Called while the database is still empty. Not called if pg_restore creates the database.
  */
-export async function loadDatabase(load: Load, context: DriverContext, onMade: () => Promise<void> = async () => {}): Promise<string[]> {
-  if (!makesItself(load)) {
-    await makeDatabase(load)
-    await onMade()
+export async function loadDatabase(
+  load: DatabaseLoadOptions,
+  context: DriverContext,
+  onCreated: () => Promise<void> = async () => {},
+): Promise<string[]> {
+  if (!isCreatedByArchive(load)) {
+    await createDatabase(load)
+    await onCreated()
   }
   const { signal } = context
-  const script = usesScript(load.manifest) && partOf(load.manifest, 'plain')
+  const script = isScriptOnly(load.manifest) && findArtifact(load.manifest, 'plain')
   if (script) {
     const file = await fetchFile(load, script, context)
     context.onProgress({ phase: 'restore' })
@@ -77,33 +81,33 @@ export async function loadDatabase(load: Load, context: DriverContext, onMade: (
   const { archive, rows } = await fetchArchives(load, context)
   context.onProgress({ phase: 'restore' })
   return [
-    ...(await restorePass(load, archive, { section: 'pre-data', creates: makesItself(load) }, signal)),
+    ...(await runRestorePass(load, archive, { section: 'pre-data', creates: isCreatedByArchive(load) }, signal)),
     // Restore all sections, because large objects are created in one section and filled in another.
-    ...(rows ? await restorePass(load, rows, {}, signal) : []),
+    ...(rows ? await runRestorePass(load, rows, {}, signal) : []),
     ...(await restoreContents(load, archive, signal)),
-    ...(load.tables ? [] : await fillViews({ ...load, signal }, rows ? 'all' : archive.views)),
+    ...(load.tables ? [] : await refreshViews({ ...load, signal }, rows ? 'all' : archive.views)),
   ]
 }
 
-const partOf = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
+const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
 
 /** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
-function makesItself({ manifest, database }: Load): boolean {
+function isCreatedByArchive({ manifest, database }: DatabaseLoadOptions): boolean {
   const {
     database: { name },
     selection,
-  } = recordedIn(manifest)
-  return name === database && !selection.tables?.length && !usesScript(manifest)
+  } = readRecordedSource(manifest)
+  return name === database && !selection.tables?.length && !isScriptOnly(manifest)
 }
 
 /** The script is the last resort, because archives have a TOC and can be restored in parallel. */
-function usesScript(manifest: Manifest): boolean {
-  const has = (role: string) => partOf(manifest, role) !== undefined
-  return has('plain') && !piecesOf(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
+function isScriptOnly(manifest: Manifest): boolean {
+  const has = (role: string) => findArtifact(manifest, role) !== undefined
+  return has('plain') && !findSplitArchive(manifest) && !has('database') && !has('directory-entry') && !(has('schema') && has('data'))
 }
 
-async function makeDatabase({ manifest, connection, database }: Load): Promise<void> {
-  const source = recordedIn(manifest)
+async function createDatabase({ manifest, connection, database }: DatabaseLoadOptions): Promise<void> {
+  const source = readRecordedSource(manifest)
   await withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ version: number }>(`select current_setting('server_version_num')::int as version`)
     await client.query(createDatabaseSql(database, source.database, rows[0]?.version ?? 0))
@@ -111,36 +115,37 @@ async function makeDatabase({ manifest, connection, database }: Load): Promise<v
   // A dump of selected tables does not create their schemas.
   if (!source.selection.tables?.length) return
   await withClient(connection, { database }, async (client) => {
-    for (const schema of schemasOf(Object.keys(manifest.content?.tables ?? {}))) await client.query(`create schema if not exists ${schema}`)
+    for (const schema of listSchemas(Object.keys(manifest.content?.tables ?? {})))
+      await client.query(`create schema if not exists ${schema}`)
   })
 }
 
-function schemasOf(tables: string[]): string[] {
+function listSchemas(tables: string[]): string[] {
   return [...new Set(tables.map((name) => /^("(?:[^"]|"")+"|[^.]+)\./.exec(name)?.[1] ?? 'public'))]
 }
 
-interface Fetched {
+interface DownloadedArchives {
   /** `views` holds the REFRESH statements for materialized views, which run last. */
   archive: LocalArchive & { views: string[] }
   /** The data-only archive, if `archive` has only definitions. */
   rows?: LocalArchive
 }
 
-async function fetchArchives(load: Load, context: DriverContext): Promise<Fetched> {
+async function fetchArchives(load: DatabaseLoadOptions, context: DriverContext): Promise<DownloadedArchives> {
   const { manifest, tables } = load
-  const open = async (path: string) => ({ path, ...(await makeLoadable(path)) })
+  const open = async (path: string) => ({ path, ...(await prepareArchive(path)) })
   const files = manifest.artifacts.filter(({ role }) => role === 'directory-entry')
   if (files.length > 0) return { archive: await fetchDirectory(load, files, context) }
-  const pieces = piecesOf(manifest)
+  const pieces = findSplitArchive(manifest)
   if (pieces) {
     const file = join(load.dir, 'database')
     context.onProgress({ phase: 'download database' })
-    const choose = (entries: readonly Entry[]) => rowsOf(entries, tables ?? [], manifest)
+    const choose = (entries: readonly TocEntry[]) => findDataEntryIds(entries, tables ?? [], manifest)
     const gap = FREEZE_BYTES * pieces.data.length
-    const headBytes = await putTogether(pieces, { source: load.source, file, gap, ...(tables && { choose }) })
+    const headBytes = await assembleArchive(pieces, { source: load.source, file, gap, ...(tables && { choose }) })
     return { archive: { ...(await open(file)), headBytes } }
   }
-  const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => partOf(manifest, role))
+  const [whole, schema, data] = ['database', 'schema', 'data'].map((role) => findArtifact(manifest, role))
   const definitions = whole ?? schema
   if (!definitions)
     throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${manifest.source}/${manifest.id}: it has no table definitions`, {
@@ -151,7 +156,7 @@ async function fetchArchives(load: Load, context: DriverContext): Promise<Fetche
   return whole || !data ? { archive } : { archive, rows: await open(await fetchFile(load, data, context)) }
 }
 
-async function fetchFile({ source, dir }: Load, artifact: Artifact, context: DriverContext): Promise<string> {
+async function fetchFile({ source, dir }: DatabaseLoadOptions, artifact: Artifact, context: DriverContext): Promise<string> {
   const file = join(dir, artifact.part)
   context.onProgress({ phase: `download ${artifact.part}`, totalBytes: artifact.storedBytes })
   await source.toFile(artifact, file)
@@ -159,15 +164,19 @@ async function fetchFile({ source, dir }: Load, artifact: Artifact, context: Dri
 }
 
 /** Downloads the TOC first, because it shows which files hold the selected tables. */
-async function fetchDirectory(load: Load, files: Artifact[], context: DriverContext): Promise<Fetched['archive']> {
+async function fetchDirectory(
+  load: DatabaseLoadOptions,
+  files: Artifact[],
+  context: DriverContext,
+): Promise<DownloadedArchives['archive']> {
   const path = join(load.dir, 'directory')
   await mkdir(path)
   const outside = files.find(({ part }) => part !== `directory/${basename(part)}`)
   if (outside) throw new HoldfastError('INTEGRITY', `${outside.key} names a file outside of its folder`, { object: outside.key })
   const { contents = [], data = [] } = Object.groupBy(files, ({ part }) => (basename(part) === 'toc.dat' ? 'contents' : 'data'))
   for (const file of contents) await fetchFile(load, file, context)
-  const archive = await makeLoadable(join(path, 'toc.dat'))
-  const chosen = load.tables && rowsOf(archive.entries, load.tables, load.manifest)
+  const archive = await prepareArchive(join(path, 'toc.dat'))
+  const chosen = load.tables && findDataEntryIds(archive.entries, load.tables, load.manifest)
   for (const file of data) if (chosen?.has(Number.parseInt(basename(file.part), 10)) ?? true) await fetchFile(load, file, context)
   return { path, ...archive }
 }

@@ -13,10 +13,10 @@
 import { existsSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
 import { RowDigest } from '../postgres-common/row-digest.ts'
-import { CutOff, readArchive } from './archive.ts'
-import { createCutter } from './cut.ts'
-import type { Entry } from './archive-head.ts'
-import { measureFolder } from './archive-folder.ts'
+import { TruncatedArchiveError, createArchiveReader } from './archive.ts'
+import { createSplitter } from './cut.ts'
+import type { TocEntry } from './archive-head.ts'
+import { measureDirectoryDump } from './archive-folder.ts'
 
 const CHUNK = 256 * 1024
 /** The answer that dump-stats.ts writes to let the dump continue. */
@@ -24,13 +24,13 @@ const WANTED = 'wanted'
 
 function main([mode, file = '', folder = '', own = '', object = '']: string[]): void {
   const sizes = { own: Number(own), object: Number(object) }
-  const begun = (entries: readonly Entry[]) =>
-    note(
+  const begun = (entries: readonly TocEntry[]) =>
+    writeJsonAtomically(
       `${file}.begun`,
       entries.filter(({ kind }) => kind === 'TABLE DATA').map(({ oid }) => oid),
     )
   if (mode === 'folder') {
-    note(file, measureFolder(folder, begun))
+    writeJsonAtomically(file, measureDirectoryDump(folder, begun))
     return
   }
   const buffer = Buffer.from(new ArrayBuffer(CHUNK))
@@ -41,21 +41,22 @@ function main([mode, file = '', folder = '', own = '', object = '']: string[]): 
     writeAll(Buffer.from(JSON.stringify({ rows: digest.rows, digest: digest.digest() })))
     return
   }
-  const cutter = mode === 'cut' ? createCutter(folder, sizes, (piece) => writeAll(Buffer.from(`${JSON.stringify(piece)}\n`))) : undefined
+  const splitter =
+    mode === 'cut' ? createSplitter(folder, sizes, (piece) => writeAll(Buffer.from(`${JSON.stringify(piece)}\n`))) : undefined
   const passes = mode === 'pass'
-  const onContents = (entries: readonly Entry[]) => {
-    if (!passes && !cutter) return
+  const onContents = (entries: readonly TocEntry[]) => {
+    if (!passes && !splitter) return
     begun(entries)
     awaitAnswer(`${file}.answer`)
   }
-  const reader = readArchive(onContents, cutter)
+  const reader = createArchiveReader(onContents, splitter)
   for (let length = readSync(0, buffer); length > 0; length = readSync(0, buffer)) {
     const passed = reader.push(buffer.subarray(0, length))
     if (passes) writeAll(passed)
   }
   const found = reader.end()
-  cutter?.finish()
-  if (passes || cutter) note(file, found)
+  splitter?.finish()
+  if (passes || splitter) writeJsonAtomically(file, found)
   else writeAll(Buffer.from(JSON.stringify(found)))
 }
 
@@ -67,8 +68,8 @@ function awaitAnswer(file: string): void {
 }
 
 /** Writes through a rename, so that the polling worker never reads a partial file. */
-function note(file: string, found: unknown): void {
-  writeFileSync(`${file}.partial`, JSON.stringify(found))
+function writeJsonAtomically(file: string, value: unknown): void {
+  writeFileSync(`${file}.partial`, JSON.stringify(value))
   renameSync(`${file}.partial`, file)
 }
 
@@ -81,6 +82,6 @@ try {
 } catch (error) {
   // A truncated archive means that pg_dump failed. Print nothing, because a pipeline failure is attributed to the stage that wrote to
   // stderr.
-  if (!(error instanceof CutOff)) process.stderr.write(`${messageOf(error)}\n`)
+  if (!(error instanceof TruncatedArchiveError)) process.stderr.write(`${messageOf(error)}\n`)
   process.exitCode = 1
 }

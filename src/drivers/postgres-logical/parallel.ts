@@ -1,6 +1,6 @@
 import type { Client } from '../postgres-common/connect.ts'
-import { type Entry, hasInserts, isLoadedDirectly } from './archive-head.ts'
-import { isEmpty, type Place, withLoadSession } from './load-session.ts'
+import { type TocEntry, hasInserts, isLoadedDirectly } from './archive-head.ts'
+import { hasNoLoadedRows, type LoadTarget, withLoadSession } from './load-session.ts'
 
 /**
  * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
@@ -11,28 +11,29 @@ import { isEmpty, type Place, withLoadSession } from './load-session.ts'
  * @param restore - Resolves to false if the server rejected anything.
  */
 export async function restoreInParallel(
-  place: Place,
-  entries: readonly Entry[],
-  restore: (chosen: readonly Entry[]) => Promise<boolean>,
-): Promise<readonly Entry[]> {
-  const slow = entries.filter((entry) => (entry.kind === 'TABLE DATA' ? isCopied(entry) : isKey(entry)))
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  restore: (chosen: readonly TocEntry[]) => Promise<boolean>,
+): Promise<readonly TocEntry[]> {
+  const slow = entries.filter((entry) => (entry.kind === 'TABLE DATA' ? isLoadedAtomically(entry) : isIndexOrConstraint(entry)))
   if (slow.length < 2) return entries
-  const chosen = await withLoadSession(place, (client) => checkable(client, slow))
+  const chosen = await withLoadSession(target, (client) => filterCheckable(client, slow))
   if (chosen.length < 2) return entries
-  const done = new Set((await restore(chosen)) ? chosen : await withLoadSession(place, (client) => restored(client, chosen)))
+  const done = new Set((await restore(chosen)) ? chosen : await withLoadSession(target, (client) => filterRestored(client, chosen)))
   return entries.filter((entry) => !done.has(entry))
 }
 
-export const isKey = ({ kind, sql }: Entry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
+export const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean =>
+  /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
 
 /** True if the table is loaded by one COPY of its own, so it ends up with all of its rows or none. */
-const isCopied = (entry: Entry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
+const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
 
 /**
  * Excludes entries whose success cannot be checked: tables that already have rows, names that may be in another encoding, and objects whose
  * tablespace is missing.
  */
-async function checkable(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
+async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
   const { rows } = await client.query<{ utf8: boolean; tablespaces: string[] }>(
     `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
   )
@@ -40,27 +41,27 @@ async function checkable(client: Client, entries: readonly Entry[]): Promise<Ent
   const fit = entries.filter(
     ({ schema, name, tablespace }) => (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
   )
-  const unused = await idsIn(client, fit, UNUSED_TABLES)
+  const unused = await matchEntryIds(client, fit, UNUSED_TABLES)
   return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
 }
 
 /** Returns the entries that exist in the database. INDEX ATTACH entries are never returned, because repeating them is harmless. */
-async function restored(client: Client, entries: readonly Entry[]): Promise<Entry[]> {
-  const there = await idsIn(client, entries, KEYS)
-  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await isEmpty(client, entry))) there.add(entry.id)
-  return entries.filter(({ id }) => there.has(id))
+async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
+  const existing = await matchEntryIds(client, entries, EXISTING_KEYS)
+  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
+  return entries.filter(({ id }) => existing.has(id))
 }
 
 /** Excludes extension tables, which triggers may fill. */
 const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
   and oid not in (select unnest(extconfig) from pg_extension)`
 /** Excludes the foreign keys that the server adds for partitions, because their generated names may equal the name of an entry. */
-const KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
+const EXISTING_KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
   select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
   from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
 
 /** Returns the ids of the entries that match a row of `objects`, a query for kind, schema and name in the archive's format. */
-async function idsIn(client: Client, entries: readonly Entry[], objects: string): Promise<Set<number>> {
+async function matchEntryIds(client: Client, entries: readonly TocEntry[], objects: string): Promise<Set<number>> {
   // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
   const { rows } = await client.query<{ id: number }>(
     `select unnest(array_agg(id) filter (where id is not null)) as id from (

@@ -2,7 +2,7 @@
 import { appendFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../core/records.ts'
-import type { Entry } from './archive-head.ts'
+import type { TocEntry } from './archive-head.ts'
 
 export const hasCron = ({ versions }: Manifest): boolean => versions['extension pg_cron'] !== undefined
 
@@ -13,10 +13,10 @@ export async function allowCron(dataDir: string, database: string): Promise<void
 }
 
 /** Returns true if the entry belongs to the extension. User objects in the `cron` schema do not. */
-export const isOfCron = ({ kind, schema, name }: Entry): boolean =>
-  schema === 'cron' ? kind === 'ACL' || OWN.test(name) : ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
-const OWN = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
+export const isCronEntry = ({ kind, schema, name }: TocEntry): boolean =>
+  schema === 'cron' ? kind === 'ACL' || CRON_OBJECT.test(name) : ['pg_cron', 'EXTENSION pg_cron', 'SCHEMA cron'].includes(name)
+const CRON_OBJECT = /^(?:job|job_run_details|jobid_seq|runid_seq)(?: |$)/
 
 /** Returns the warning for an in-place restore, which omits pg_cron because the staging database has a different name. */
-export const cronLeftOut = ({ source, id }: Manifest): string =>
+export const cronOmittedWarning = ({ source, id }: Manifest): string =>
   `pg_cron is left out, so none of its jobs run. To bring them back, run "create extension pg_cron" in the database, repeat your grants on the schema cron, then: holdfast restore ${source} ${id} --table cron.job`

@@ -2,56 +2,56 @@ import { mkdir, open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { mapConcurrently } from '../../catalog/concurrent.ts'
-import { parseKey } from '../../catalog/keys.ts'
+import { parsePointKey } from '../../catalog/keys.ts'
 import { parsePointId } from '../../core/ids.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
-import { inOrder } from '../common/in-order.ts'
+import { mapOrdered } from '../common/in-order.ts'
 import type { ArtifactSink, ArtifactSource } from '../driver.ts'
-import { type Entry, type Head, type PlaceOf, readHead } from './archive-head.ts'
-import { BLOCK_HEAD_BYTES, blockHead, type Piece } from './cut.ts'
+import { type TocEntry, type TocParser, type DataOffsetLookup, createTocParser } from './archive-head.ts'
+import { BLOCK_HEADER_BYTES, encodeBlockHeader, type ArchivePiece } from './cut.ts'
 
 /** Artifact roles of a split archive. A small archive is a single artifact with the role `database`. */
-const CONTENTS = 'archive'
-const DATA = 'archive-data'
+const TOC_ROLE = 'archive'
+const DATA_ROLE = 'archive-data'
 
 /** Number of objects to upload or download concurrently. */
-const AT_ONCE = 3
+const TRANSFER_CONCURRENCY = 3
 
 /** Reusable objects of the base recovery point, keyed by the BLAKE3 of their content. */
-export type StoredPieces = ReadonlyMap<string, Artifact>
+export type ReusablePieces = ReadonlyMap<string, Artifact>
 
 /** Objects older than this are stored again even if unchanged. Reuse prevents pruning of the recovery point that owns the object. */
-const SHARED_MS = 7 * 86_400_000
+const MAX_REUSE_AGE_MS = 7 * 86_400_000
 
-export function storedPieces(base: Manifest | undefined, now: Date): StoredPieces {
+export function findReusablePieces(base: Manifest | undefined, now: Date): ReusablePieces {
   const young = (base?.artifacts ?? []).filter(({ role, key }) => {
-    const owner = parsePointId(parseKey(key)?.id ?? '')
-    return role === DATA && owner !== undefined && now.getTime() - owner.at.getTime() < SHARED_MS
+    const owner = parsePointId(parsePointKey(key)?.id ?? '')
+    return role === DATA_ROLE && owner !== undefined && now.getTime() - owner.at.getTime() < MAX_REUSE_AGE_MS
   })
   return new Map(young.flatMap((artifact) => (artifact.contentBlake3 === undefined ? [] : [[artifact.contentBlake3, artifact]])))
 }
 
-export interface Storing {
+export interface StorePiecesOptions {
   /** The pipeline, whose last stage splits the archive. */
   stages: Command[]
   /** The folder that the last stage writes its pieces to. */
   folder: string
   sink: ArtifactSink
-  stored: StoredPieces
+  stored: ReusablePieces
   signal: AbortSignal
   onSaid(text: string): void
 }
 
-export async function storePieces({ stages, folder, sink, stored, signal, onSaid }: Storing): Promise<Artifact[]> {
+export async function storePieces({ stages, folder, sink, stored, signal, onSaid }: StorePiecesOptions): Promise<Artifact[]> {
   await mkdir(folder)
   const chain = startChain(stages, { signal })
-  const store = async ({ file, holds, bytes, blake3, blocks }: Piece): Promise<Artifact> => {
+  const store = async ({ file, holds, bytes, blake3, blocks }: ArchivePiece): Promise<Artifact> => {
     const [part, role] = {
       archive: ['database', 'database'] as const,
-      contents: ['database/contents', CONTENTS] as const,
-      data: [`database/${file.slice(folder.length + 1)}`, DATA] as const,
+      contents: ['database/contents', TOC_ROLE] as const,
+      data: [`database/${file.slice(folder.length + 1)}`, DATA_ROLE] as const,
     }[holds]
     const artifact = stored.get(blake3) ?? (await sink.storeFile({ part, role, required: true, file }))
     await rm(file)
@@ -59,8 +59,8 @@ export async function storePieces({ stages, folder, sink, stored, signal, onSaid
   }
   try {
     const artifacts: Artifact[] = []
-    const order = { width: AT_ONCE, weight: () => 1, most: AT_ONCE }
-    for await (const artifact of inOrder(piecesIn(chain.stdout), order, store)) artifacts.push(artifact)
+    const order = { width: TRANSFER_CONCURRENCY, weight: () => 1, most: TRANSFER_CONCURRENCY }
+    for await (const artifact of mapOrdered(parsePieceLines(chain.stdout), order, store)) artifacts.push(artifact)
     await chain.done
     onSaid(chain.ended()[0]?.stderr ?? '')
     return artifacts
@@ -69,16 +69,16 @@ export async function storePieces({ stages, folder, sink, stored, signal, onSaid
   }
 }
 
-async function* piecesIn(stdout: AsyncIterable<Buffer>): AsyncGenerator<Piece> {
+async function* parsePieceLines(stdout: AsyncIterable<Buffer>): AsyncGenerator<ArchivePiece> {
   let line = ''
   for await (const chunk of stdout) {
     const lines = (line + chunk.toString('utf8')).split('\n')
     line = lines.pop() ?? ''
-    for (const one of lines) yield JSON.parse(one) as Piece
+    for (const one of lines) yield JSON.parse(one) as ArchivePiece
   }
 }
 
-export interface ArchivePieces {
+export interface SplitArchive {
   contents: Artifact
   data: Artifact[]
   /** The other artifacts of the recovery point, such as the globals. */
@@ -86,17 +86,17 @@ export interface ArchivePieces {
 }
 
 /** Groups a manifest's artifacts into the TOC, the data objects and the rest. Returns undefined if the archive was not split. */
-export function piecesOf({ artifacts }: Pick<Manifest, 'artifacts'>): ArchivePieces | undefined {
-  const contents = artifacts.find(({ role }) => role === CONTENTS)
-  const others = artifacts.filter(({ role }) => role !== CONTENTS && role !== DATA)
-  return contents && { contents, data: artifacts.filter(({ role }) => role === DATA), others }
+export function findSplitArchive({ artifacts }: Pick<Manifest, 'artifacts'>): SplitArchive | undefined {
+  const contents = artifacts.find(({ role }) => role === TOC_ROLE)
+  const others = artifacts.filter(({ role }) => role !== TOC_ROLE && role !== DATA_ROLE)
+  return contents && { contents, data: artifacts.filter(({ role }) => role === DATA_ROLE), others }
 }
 
-interface Assembly {
+interface AssembleOptions {
   source: ArtifactSource
   file: string
   /** Returns the ids of the entries whose data is needed. Defaults to all entries. */
-  choose?: (entries: readonly Entry[]) => ReadonlySet<number>
+  choose?: (entries: readonly TocEntry[]) => ReadonlySet<number>
   /** Unused bytes to leave after the TOC. If not zero, pg_restore cannot read the file from a pipe. */
   gap?: number
 }
@@ -106,14 +106,14 @@ interface Assembly {
  *
  * @returns The length of the header and TOC in bytes.
  */
-export async function putTogether(
-  { contents, data }: Pick<ArchivePieces, 'contents' | 'data'>,
-  { source, file, choose, gap = 0 }: Assembly,
+export async function assembleArchive(
+  { contents, data }: Pick<SplitArchive, 'contents' | 'data'>,
+  { source, file, choose, gap = 0 }: AssembleOptions,
 ): Promise<number> {
-  const head = await contentOf(source, contents)
-  const { entries } = readAll(head)
+  const head = await readArtifact(source, contents)
+  const { entries } = parseToc(head)
   const chosen = choose?.(entries)
-  const places = new Map<number, number>()
+  const offsets = new Map<number, number>()
   const reading: { artifact: Artifact; slices: Slice[] }[] = []
   let end = head.length + gap
   let isWanted = false
@@ -123,35 +123,35 @@ export async function putTogether(
     for (const { id, kind = 0, bytes } of artifact.blocks ?? []) {
       if (id !== undefined) isWanted = chosen?.has(id) ?? true
       if (isWanted) {
-        if (id !== undefined) places.set(id, end)
-        const before = id === undefined ? undefined : blockHead({ kind, id })
+        if (id !== undefined) offsets.set(id, end)
+        const before = id === undefined ? undefined : encodeBlockHeader({ kind, id })
         slices.push({ from, bytes, at: end, before })
-        end += bytes + (before ? BLOCK_HEAD_BYTES : 0)
+        end += bytes + (before ? BLOCK_HEADER_BYTES : 0)
       }
       from += bytes
     }
     if (slices.length > 0) reading.push({ artifact, slices })
   }
-  readAll(head, (id) => places.get(id))
+  parseToc(head, (id) => offsets.get(id))
   const written = await open(file, 'wx', 0o600)
   try {
     await written.write(head, 0, head.length, 0)
     const read = async ({ artifact, slices }: (typeof reading)[number]): Promise<void> => {
       const [first] = slices
       for (const { before, at } of slices) if (before) await written.write(before, 0, before.length, at)
-      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writingAt(file, startOf(first)))
-      const bytes = await contentOf(source, artifact)
-      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, startOf(slice))
+      if (first && first.bytes === artifact.plainBytes) return source.feed(artifact, writeAtCommand(file, sliceDataOffset(first)))
+      const bytes = await readArtifact(source, artifact)
+      for (const slice of slices) await written.write(bytes, slice.from, slice.bytes, sliceDataOffset(slice))
     }
-    await mapConcurrently(reading, read, AT_ONCE)
+    await mapConcurrently(reading, read, TRANSFER_CONCURRENCY)
     return head.length
   } finally {
     await written.close()
   }
 }
 
-export const entriesOf = async ({ contents }: ArchivePieces, source: ArtifactSource): Promise<Entry[]> =>
-  readAll(await contentOf(source, contents)).entries
+export const readTocEntries = async ({ contents }: SplitArchive, source: ArtifactSource): Promise<TocEntry[]> =>
+  parseToc(await readArtifact(source, contents)).entries
 
 /** Maps each entry id to the number of bytes that the entry has in each of its objects. */
 export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
@@ -165,8 +165,8 @@ export function sizesByEntry(data: readonly Artifact[]): Map<number, number[]> {
   return found
 }
 
-function readAll(bytes: Buffer, placeOf?: PlaceOf): Head {
-  const head = readHead(() => {}, placeOf)
+function parseToc(bytes: Buffer, findDataOffset?: DataOffsetLookup): TocParser {
+  const head = createTocParser(() => {}, findDataOffset)
   head.take(bytes)
   return head
 }
@@ -179,13 +179,13 @@ interface Slice {
   at: number
   before: Buffer | undefined
 }
-const startOf = ({ at, before }: Slice): number => at + (before?.length ?? 0)
+const sliceDataOffset = ({ at, before }: Slice): number => at + (before?.length ?? 0)
 
-const writingAt = (file: string, at: number): Command => ({
+const writeAtCommand = (file: string, at: number): Command => ({
   program: 'dd',
   args: [`of=${file}`, `seek=${at}`, 'oflag=seek_bytes', 'conv=notrunc', 'iflag=fullblock', 'bs=1M', 'status=none'],
 })
 
-const contentOf = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))
+const readArtifact = async (source: ArtifactSource, artifact: Artifact): Promise<Buffer> => buffer(await source.read(artifact))
 
 export const pieceFolder = (folder: string): string => join(folder, 'pieces')

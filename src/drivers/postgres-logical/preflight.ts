@@ -1,18 +1,18 @@
 /** Read-only checks that a source can be dumped, and that the dump can be restored in full. */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
-import { collationFinding } from '../postgres-common/collations.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { checkCollations } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { extensionFinding } from '../postgres-common/extensions.ts'
-import { majorOf, minorOf, versionOf } from '../postgres-common/programs.ts'
-import { type Relation, relationsOf } from '../postgres-common/relations.ts'
-import { identifier } from '../postgres-common/sql.ts'
-import { type DatabaseFacts, factsOf } from './facts.ts'
-import type { ReadySource } from './programs.ts'
-import { largeObjectFinding, neededFinding } from './restorable.ts'
+import { checkExtensions } from '../postgres-common/extensions.ts'
+import { parseMajorVersion, parseMinorVersion, readProgramVersion } from '../postgres-common/programs.ts'
+import { type Relation, listRelations } from '../postgres-common/relations.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
+import { type DatabaseInfo, readDatabaseInfo } from './facts.ts'
+import type { ResolvedLogicalConfig } from './programs.ts'
+import { checkLargeObjects, checkExcludedDependencies } from './restorable.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
 /**
  * Checks the parts, table selection, privileges, extensions and collations of a source. Also returns the versions and a size estimate in
@@ -20,37 +20,41 @@ type Finding = Preflight['findings'][number]
  *
  * @throws VERSION_UNFIT if pg_dump has an older major version than the server.
  */
-export async function preflight(config: ReadySource, connection: string, context: DriverContext): Promise<Preflight> {
+export async function preflightDatabase(
+  config: ResolvedLogicalConfig,
+  connection: string,
+  context: DriverContext,
+): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  const dump = await versionOf(join(config.binDir, 'pg_dump'), context.signal)
+  const dump = await readProgramVersion(join(config.binDir, 'pg_dump'), context.signal)
   return withClient(connection, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
-    const facts = await factsOf(client)
-    requireNotOlder(config, dump, facts)
-    const relations = (await relationsOf(client, config)).filter(({ ofExtension }) => !ofExtension)
+    const facts = await readDatabaseInfo(client)
+    requirePgDumpVersion(config, dump, facts)
+    const relations = (await listRelations(client, config)).filter(({ ofExtension }) => !ofExtension)
     const findings = [
-      partsFinding(config),
-      await minorReleaseFinding(client, dump, facts),
-      await selectionFinding(client, config),
-      await grantsFinding(client, relations),
-      await largeObjectFinding(client, facts),
-      await neededFinding(client, config),
-      await extensionFinding(config.binDir, Object.keys(facts.extensions), facts.version, context.signal),
-      await collationFinding(client),
-      globalsFinding(config, facts),
-      replicaFinding(facts, relations),
+      checkParts(config),
+      await checkMinorRelease(client, dump, facts),
+      await checkSelection(client, config),
+      await checkGrants(client, relations),
+      await checkLargeObjects(client, facts),
+      await checkExcludedDependencies(client, config),
+      await checkExtensions(config.binDir, Object.keys(facts.extensions), facts.version, context.signal),
+      await checkCollations(client),
+      checkRolePasswords(config, facts),
+      checkStandby(facts, relations),
     ]
     return {
-      versions: versionsOf(facts, dump),
+      versions: collectVersions(facts, dump),
       estimateBytes: relations.reduce((sum, { bytes }) => sum + bytes, 0),
-      findings: findings.filter((finding): finding is Finding => finding !== undefined),
+      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
     }
   })
 }
 
-function requireNotOlder(config: ReadySource, dump: string, facts: DatabaseFacts): void {
+function requirePgDumpVersion(config: ResolvedLogicalConfig, dump: string, facts: DatabaseInfo): void {
   const server = Math.floor(facts.versionNumber / 10_000)
-  if (majorOf(dump) >= server) return
+  if (parseMajorVersion(dump) >= server) return
   throw new HoldfastError(
     'VERSION_UNFIT',
     `Cannot back up a server of version ${facts.version} with pg_dump ${dump} in ${config.binDir}: it is too old`,
@@ -65,8 +69,8 @@ function requireNotOlder(config: ReadySource, dump: string, facts: DatabaseFacts
  * Warns if an outdated pg_dump would dump the `pg_attver` column option (recorded since November 2026), which servers without that update
  * reject. Holdfast removes the option during a restore, but a manual restore does not.
  */
-async function minorReleaseFinding(client: Client, dump: string, { version }: DatabaseFacts): Promise<Finding | undefined> {
-  if (majorOf(dump) !== majorOf(version) || minorOf(dump) >= minorOf(version)) return undefined
+async function checkMinorRelease(client: Client, dump: string, { version }: DatabaseInfo): Promise<PreflightCheck | undefined> {
+  if (parseMajorVersion(dump) !== parseMajorVersion(version) || parseMinorVersion(dump) >= parseMinorVersion(version)) return undefined
   const { rowCount } = await client.query(`select from pg_attribute where attoptions::text like '%pg_attver=%' limit 1`)
   if (rowCount === 0) return undefined
   return {
@@ -75,11 +79,11 @@ async function minorReleaseFinding(client: Client, dump: string, { version }: Da
     required: false,
     report: 'note',
     detail: `pg_dump ${dump} is older than the server, ${version}: its dumps may have settings that updated servers refuse`,
-    next: `apt-get update && apt-get install --only-upgrade postgresql-client-${majorOf(version)}`,
+    next: `apt-get update && apt-get install --only-upgrade postgresql-client-${parseMajorVersion(version)}`,
   }
 }
 
-function versionsOf(facts: DatabaseFacts, dump: string): Record<string, string> {
+function collectVersions(facts: DatabaseInfo, dump: string): Record<string, string> {
   const extensions = Object.entries(facts.extensions).map(([name, version]) => [`extension ${name}`, version])
   const collation = facts.collationVersion ? [['collation', facts.collationVersion]] : []
   return Object.fromEntries([
@@ -92,7 +96,7 @@ function versionsOf(facts: DatabaseFacts, dump: string): Record<string, string> 
   ])
 }
 
-function partsFinding({ parts }: ReadySource): Finding {
+function checkParts({ parts }: ResolvedLogicalConfig): PreflightCheck {
   const ok = parts.some((part) => part === 'database' || part === 'plain' || part === 'schema')
   return {
     name: 'parts',
@@ -104,11 +108,11 @@ function partsFinding({ parts }: ReadySource): Finding {
 }
 
 /** A pattern that matches nothing is probably misspelled, and would silently omit a table from every backup. */
-async function selectionFinding(client: Client, config: ReadySource): Promise<Finding | undefined> {
+async function checkSelection(client: Client, config: ResolvedLogicalConfig): Promise<PreflightCheck | undefined> {
   const { schemas = [], tables = [], excludeTables = [] } = config
   const empty: string[] = []
-  for (const table of [...tables, ...excludeTables]) if ((await relationsOf(client, { tables: [table] })).length === 0) empty.push(table)
-  for (const schema of schemas) if ((await relationsOf(client, { schemas: [schema] })).length === 0) empty.push(schema)
+  for (const table of [...tables, ...excludeTables]) if ((await listRelations(client, { tables: [table] })).length === 0) empty.push(table)
+  for (const schema of schemas) if ((await listRelations(client, { schemas: [schema] })).length === 0) empty.push(schema)
   if (schemas.length + tables.length + excludeTables.length === 0) return undefined
   return {
     name: 'selection',
@@ -119,7 +123,7 @@ async function selectionFinding(client: Client, config: ReadySource): Promise<Fi
   }
 }
 
-async function grantsFinding(client: Client, relations: Relation[]): Promise<Finding> {
+async function checkGrants(client: Client, relations: Relation[]): Promise<PreflightCheck> {
   const { rows } = await client.query<{ name: string; schema: string; usage: boolean; read: boolean; hidden: boolean }>(
     `select format('%I.%I', n.nspname, c.relname) as name, n.nspname as schema, has_schema_privilege(n.oid, 'usage') as usage,
        has_table_privilege(c.oid, 'select') as read, row_security_active(c.oid) as hidden
@@ -130,10 +134,10 @@ async function grantsFinding(client: Client, relations: Relation[]): Promise<Fin
   const {
     rows: [who],
   } = await client.query<{ role: string }>('select current_user as role')
-  const role = identifier(who?.role ?? '')
+  const role = quoteIdentifier(who?.role ?? '')
   const statements = rows.map(({ name, schema, usage, read }) =>
     !usage
-      ? `grant usage on schema ${identifier(schema)} to ${role}`
+      ? `grant usage on schema ${quoteIdentifier(schema)} to ${role}`
       : !read
         ? `grant select on ${name} to ${role}`
         : `alter role ${role} bypassrls`,
@@ -149,7 +153,7 @@ async function grantsFinding(client: Client, relations: Relation[]): Promise<Fin
   }
 }
 
-function globalsFinding({ parts }: ReadySource, facts: DatabaseFacts): Finding | undefined {
+function checkRolePasswords({ parts }: ResolvedLogicalConfig, facts: DatabaseInfo): PreflightCheck | undefined {
   if (!parts.includes('globals')) return undefined
   return {
     name: 'role passwords',
@@ -162,14 +166,14 @@ function globalsFinding({ parts }: ReadySource, facts: DatabaseFacts): Finding |
 }
 
 /** Describes the unlogged tables that are empty in a backup of a standby. pg_dump does not warn about them. */
-function lackingOnReplica(relations: readonly Relation[]): string | undefined {
+function describeStandbyOmissions(relations: readonly Relation[]): string | undefined {
   const unlogged = relations.filter((relation) => relation.unlogged).map(({ name }) => name)
   return unlogged.length === 0 ? undefined : `a replica has no rows of unlogged tables: ${unlogged.join(', ')} are empty in the backup`
 }
 
-function replicaFinding(facts: DatabaseFacts, relations: Relation[]): Finding | undefined {
+function checkStandby(facts: DatabaseInfo, relations: Relation[]): PreflightCheck | undefined {
   if (!facts.replica) return undefined
-  const lacking = lackingOnReplica(relations)
+  const lacking = describeStandbyOmissions(relations)
   return {
     name: 'replica',
     ok: lacking === undefined,

@@ -1,12 +1,12 @@
 /** Selects the PostgreSQL programs for a dump or restore if the configuration has no `binDir`. */
 import type { Manifest } from '../../core/records.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { majorOf, programsFor, type WithPrograms } from '../postgres-common/programs.ts'
+import { parseMajorVersion, findBinDir, type WithPrograms } from '../postgres-common/programs.ts'
 import type { LogicalSourceConfig } from './config.ts'
 
-export type ReadySource = WithPrograms<LogicalSourceConfig>
+export type ResolvedLogicalConfig = WithPrograms<LogicalSourceConfig>
 
-interface Configured {
+interface OptionalBinDir {
   binDir?: string | undefined
 }
 
@@ -15,8 +15,8 @@ interface Configured {
  *
  * @throws VERSION_UNFIT if no such version is installed.
  */
-export async function readyToDump<C extends Configured>(config: C, connection: string): Promise<WithPrograms<C>> {
-  return ready(config, async () => programsFor({ version: await serverVersion(connection), newer: true }))
+export async function resolveDumpPrograms<C extends OptionalBinDir>(config: C, connection: string): Promise<WithPrograms<C>> {
+  return withBinDir(config, async () => findBinDir({ version: await readServerVersion(connection), newer: true }))
 }
 
 /**
@@ -25,8 +25,10 @@ export async function readyToDump<C extends Configured>(config: C, connection: s
  *
  * @throws VERSION_UNFIT if no such version is installed.
  */
-export async function readyToRestore<C extends Configured>(config: C, { versions }: Manifest): Promise<WithPrograms<C>> {
-  return ready(config, () => programsFor({ version: newest(versions['postgresql'], versions['pg_dump']), newer: true, server: true }))
+export async function resolveRestorePrograms<C extends OptionalBinDir>(config: C, { versions }: Manifest): Promise<WithPrograms<C>> {
+  return withBinDir(config, () =>
+    findBinDir({ version: newestVersion(versions['postgresql'], versions['pg_dump']), newer: true, server: true }),
+  )
 }
 
 /**
@@ -34,26 +36,32 @@ export async function readyToRestore<C extends Configured>(config: C, { versions
  *
  * @throws VERSION_UNFIT if no such version is installed.
  */
-export async function readyToLoad<C extends Configured>(config: C, connection: string, { versions }: Manifest): Promise<WithPrograms<C>> {
-  return ready(config, async () => programsFor({ version: newest(await serverVersion(connection), versions['pg_dump']), newer: true }))
+export async function resolveLoadPrograms<C extends OptionalBinDir>(
+  config: C,
+  connection: string,
+  { versions }: Manifest,
+): Promise<WithPrograms<C>> {
+  return withBinDir(config, async () =>
+    findBinDir({ version: newestVersion(await readServerVersion(connection), versions['pg_dump']), newer: true }),
+  )
 }
 
 /** Returns `config` with the newest installed programs, to read a dump of unknown version. */
-export async function readyToRead<C extends Configured>(config: C): Promise<WithPrograms<C>> {
-  return ready(config, () => programsFor({}))
+export async function resolveNewestPrograms<C extends OptionalBinDir>(config: C): Promise<WithPrograms<C>> {
+  return withBinDir(config, () => findBinDir({}))
 }
 
-async function ready<C extends Configured>(config: C, find: () => Promise<string>): Promise<WithPrograms<C>> {
+async function withBinDir<C extends OptionalBinDir>(config: C, find: () => Promise<string>): Promise<WithPrograms<C>> {
   return { ...config, binDir: config.binDir ?? (await find()) }
 }
 
 /** An archive can be read only by the version that wrote it or a newer version. */
-function newest(...versions: (string | undefined)[]): string | undefined {
-  return versions.filter((version) => version !== undefined).toSorted((a, b) => majorOf(b) - majorOf(a))[0]
+function newestVersion(...versions: (string | undefined)[]): string | undefined {
+  return versions.filter((version) => version !== undefined).toSorted((a, b) => parseMajorVersion(b) - parseMajorVersion(a))[0]
 }
 
 /** Returns the `server_version` setting, for example `15.18 (Debian …)`. */
-export async function serverVersion(connection: string): Promise<string> {
+export async function readServerVersion(connection: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ server_version: string }>('show server_version')
     return rows[0]?.server_version ?? ''

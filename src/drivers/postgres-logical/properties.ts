@@ -1,8 +1,8 @@
 import type { Client } from '../postgres-common/connect.ts'
-import { identifier } from '../postgres-common/sql.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
 
 /** Settings whose values are lists. They are stored with their elements already quoted. */
-const LISTS = [
+const LIST_SETTINGS = [
   'search_path',
   'temp_tablespaces',
   'session_preload_libraries',
@@ -14,11 +14,11 @@ const LISTS = [
 /**
  * Converts the elements of a list `value` to string literals. `search_path = ''` is stored as `""`, which is not a valid SQL identifier.
  */
-const ELEMENTS = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
+const LIST_ELEMENTS_SQL = `(select coalesce(string_agg(quote_literal(coalesce(replace(element[1], '""', '"'), element[2])), ', '), quote_literal(''))
   from regexp_matches(value, '"((?:[^"]|"")*)"|([^[:space:],]+)', 'g') as element)`
 
 /** Copies the owner, connection limit, template flag, privileges, comment and settings to another database of the same server. */
-export async function copyProperties(client: Client, from: string, to: string): Promise<void> {
+export async function copyDatabaseProperties(client: Client, from: string, to: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
     `with source as (select * from pg_database where datname = $1), rights as (select (aclexplode(datacl)).* from source)
      select format('alter database %I owner to %I', $2::text, pg_get_userbyid(datdba)) as statement from source
@@ -31,19 +31,19 @@ export async function copyProperties(client: Client, from: string, to: string): 
     [from, to],
   )
   for (const { statement } of rows) await client.query(statement)
-  await copySettings(client, from, to)
+  await copyDatabaseSettings(client, from, to)
 }
 
 /** Copies the settings of the database and of each role in it. If `only` is given, copies just that setting. */
-export async function copySettings(client: Client, from: string, to: string, only?: string): Promise<void> {
+export async function copyDatabaseSettings(client: Client, from: string, to: string, only?: string): Promise<void> {
   const { rows } = await client.query<{ statement: string }>(
     `with settings as (
        select r.rolname, split_part(setting, '=', 1) as name, substr(setting, strpos(setting, '=') + 1) as value
        from pg_database d join pg_db_role_setting s on s.setdatabase = d.oid left join pg_roles r on r.oid = s.setrole, unnest(s.setconfig) as setting
        where d.datname = $1)
      select format('alter %s set %I to %s', case when rolname is null then format('database %I', $2::text) else format('role %I in database %I', rolname, $2::text) end,
-       name, case when name = any($3) then ${ELEMENTS} else quote_literal(value) end) as statement from settings where name = coalesce($4, name)`,
-    [from, to, LISTS, only],
+       name, case when name = any($3) then ${LIST_ELEMENTS_SQL} else quote_literal(value) end) as statement from settings where name = coalesce($4, name)`,
+    [from, to, LIST_SETTINGS, only],
   )
   for (const { statement } of rows) await client.query(statement)
 }
@@ -62,6 +62,6 @@ export async function copyTablespace(client: Client, from: string, to: string): 
 /** Drops the database if it exists, and terminates its sessions. */
 export async function dropDatabase(client: Client, name: string): Promise<void> {
   const { rowCount } = await client.query('select from pg_database where datname = $1 and datistemplate', [name])
-  if (rowCount) await client.query(`alter database ${identifier(name)} is_template false`)
-  await client.query(`drop database if exists ${identifier(name)} with (force)`)
+  if (rowCount) await client.query(`alter database ${quoteIdentifier(name)} is_template false`)
+  await client.query(`drop database if exists ${quoteIdentifier(name)} with (force)`)
 }

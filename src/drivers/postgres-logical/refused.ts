@@ -8,7 +8,7 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 
-export interface Refused {
+export interface RestoreRejection {
   error: string
   /** The rejected statement. Undefined if table data was rejected. */
   statement?: string
@@ -21,13 +21,13 @@ const ERROR = /^error: (?:(?:could not execute query|COPY failed for table "(?<t
 /** Matches the last "Command was", because the real one follows any quoted rows. */
 const COMMAND = /^[\s\S]*\n(?:pg_restore: detail: )?Command was: ([\s\S]*)/
 /** Statements that load rows. */
-const LOADS = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
+const LOAD_STATEMENT = /^(?:COPY|TRUNCATE ONLY|INSERT INTO) (?:"(?:[^"]|"")+"|[^".]+)\.(?:"(?<quoted>(?:[^"]|"")+)"|(?<plain>[^\s;]+))/
 /** Errors of the server or host, which are unrelated to the object and may be gone by the next attempt. */
-export const TROUBLE =
+export const TRANSIENT_ERROR =
   /No space left on device|could not extend file|terminating connection|server closed the connection|no connection to the server|out of (?:shared )?memory|is (?:shutting down|in recovery mode)|canceling statement|too many clients/
 
 /** Errors that a retry would repeat: a rejected statement or an unreadable archive. */
-const FINAL =
+const PERMANENT_ERROR =
   /^could not execute query|unsupported version|valid archive|input file is too short|input file: end of file|could not find block|unrecognized data block|unexpected block/
 
 /**
@@ -35,29 +35,29 @@ const FINAL =
  *
  * @throws PROCESS_FAILED if pg_restore stops early or hits a transient error.
  */
-export async function runRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: Refused[] }> {
+export async function runPgRestore(command: Command, signal: AbortSignal): Promise<{ isClean: boolean; refused: RestoreRejection[] }> {
   const { exitCode, stderr, truncated } = await run(command, { signal, accept: [0, 1] })
   if (exitCode === 0) return { isClean: true, refused: [] }
-  const refused = stderr.split(MESSAGE).flatMap(refusedIn)
+  const refused = stderr.split(MESSAGE).flatMap(parseRejections)
   if (truncated) refused.push({ error: 'pg_restore reported more errors than can be read' })
-  const wentOn = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
-  const trouble = refused.find(({ error }) => TROUBLE.test(error))
-  if (wentOn && !trouble) return { isClean: false, refused }
-  const said = (trouble?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
-  throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${said}`, {
+  const hasFinished = /pg_restore: warning: errors ignored on restore: \d+\n$/.test(stderr)
+  const transient = refused.find(({ error }) => TRANSIENT_ERROR.test(error))
+  if (hasFinished && !transient) return { isClean: false, refused }
+  const reason = (transient?.error ?? stderr.replace(/^[\s\S]*?^pg_restore: error: /m, '')).trim().slice(0, 2000)
+  throw new HoldfastError('PROCESS_FAILED', `pg_restore could not restore the whole dump: ${reason}`, {
     object: command.program,
-    retryable: trouble !== undefined || !FINAL.test(said) || TROUBLE.test(said),
+    retryable: transient !== undefined || !PERMANENT_ERROR.test(reason) || TRANSIENT_ERROR.test(reason),
   })
 }
 
-function refusedIn(message: string): Refused[] {
+function parseRejections(message: string): RestoreRejection[] {
   const { error = 'the server refused it', table } = ERROR.exec(message)?.groups ?? {}
   const statement = COMMAND.exec(message)?.[1]?.trim()
   const ofRows = table === undefined ? [] : [{ error, table }]
   if (statement === undefined) return table === undefined && ERROR.test(message) ? [{ error }] : ofRows
   // Ignore a rejected setting from a newer version. The server's default is sufficient.
   if (/^SET \w+ = /.test(statement)) return ofRows
-  const { quoted, plain } = LOADS.exec(statement)?.groups ?? {}
+  const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const unfilled = quoted?.replaceAll('""', '"') ?? plain
   return [...ofRows, unfilled === undefined ? { error, statement } : { error, table: unfilled }]
 }

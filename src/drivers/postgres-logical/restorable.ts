@@ -1,13 +1,13 @@
-import type { Preflight } from '../driver.ts'
+import type { PreflightResult } from '../driver.ts'
 import type { Client } from '../postgres-common/connect.ts'
-import { type Selection, selected } from '../postgres-common/relations.ts'
-import { identifier } from '../postgres-common/sql.ts'
-import type { DatabaseFacts } from './facts.ts'
+import { type TableSelection, selectionCondition } from '../postgres-common/relations.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
+import type { DatabaseInfo } from './facts.ts'
 
-type Finding = Preflight['findings'][number]
+type RestorabilityCheck = PreflightResult['findings'][number]
 
 /** Large objects have their own privileges, so a role that can read all tables may still be unable to read them. */
-export async function largeObjectFinding(client: Client, { superuser }: DatabaseFacts): Promise<Finding | undefined> {
+export async function checkLargeObjects(client: Client, { superuser }: DatabaseInfo): Promise<RestorabilityCheck | undefined> {
   if (superuser) return undefined
   const { rows } = await client.query<{ role: string; ok: boolean }>(
     `select current_user as role, current_setting('lo_compat_privileges') = 'on' or not exists (
@@ -20,14 +20,14 @@ export async function largeObjectFinding(client: Client, { superuser }: Database
     ok,
     required: true,
     detail: ok ? `${role} may read all of them` : `${role} may not read all of them, and a dump ends at the first of these`,
-    next: `run as a superuser: alter role ${identifier(role)} set lo_compat_privileges = on`,
+    next: `run as a superuser: alter role ${quoteIdentifier(role)} set lo_compat_privileges = on`,
   }
 }
 
 /** Warns about selected relations that depend on excluded tables. Their foreign keys, views and partitions cannot be restored. */
-export async function neededFinding(client: Client, selection: Selection): Promise<Finding | undefined> {
+export async function checkExcludedDependencies(client: Client, selection: TableSelection): Promise<RestorabilityCheck | undefined> {
   const values: string[] = []
-  const isSelected = selected(selection, values)
+  const isSelected = selectionCondition(selection, values)
   if (values.length === 0) return undefined
   const { rows } = await client.query<{ name: string; needed: string }>(
     `with relations as (

@@ -1,11 +1,11 @@
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
-import { type Entry, sqlNameOf } from './archive-head.ts'
-import { entriesOf, piecesOf, sizesByEntry } from './pieces.ts'
+import { type TocEntry, qualifiedEntryName } from './archive-head.ts'
+import { readTocEntries, findSplitArchive, sizesByEntry } from './pieces.ts'
 
-const ROWS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
-export const isRows = (kind: string): boolean => ROWS.has(kind)
+const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
+export const isDataKind = (kind: string): boolean => DATA_KINDS.has(kind)
 
 /**
  * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
@@ -13,8 +13,8 @@ export const isRows = (kind: string): boolean => ROWS.has(kind)
  *
  * @throws INPUT_INVALID if a name is unknown or ambiguous.
  */
-export function tablesCalled(
-  entries: readonly Entry[],
+export function resolveTableNames(
+  entries: readonly TocEntry[],
   names: readonly string[],
   { source, id }: Pick<Manifest, 'source' | 'id'>,
 ): Set<string> {
@@ -23,8 +23,8 @@ export function tablesCalled(
   const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
   const found = new Set<string>()
   for (const name of names) {
-    const [, schema, table] = (NAME.exec(name) ?? []).map((part) => part && bare(part))
-    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(sqlNameOf))]
+    const [, schema, table] = (QUALIFIED_NAME.exec(name) ?? []).map((part) => part && parseIdentifier(part))
+    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(qualifiedEntryName))]
     const [one] = called
     if (!one || called.length > 1)
       throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
@@ -33,33 +33,33 @@ export function tablesCalled(
       })
     found.add(one)
   }
-  const byId = new Map(tables.map((table) => [table.id, sqlNameOf(table)]))
+  const byId = new Map(tables.map((table) => [table.id, qualifiedEntryName(table)]))
   const links = entries
     .filter(({ kind }) => kind === 'TABLE' || kind === 'TABLE ATTACH')
-    .flatMap((entry) => entry.needs.map((needed) => ({ parent: byId.get(needed), child: sqlNameOf(entry) })))
+    .flatMap((entry) => entry.needs.map((needed) => ({ parent: byId.get(needed), child: qualifiedEntryName(entry) })))
   const children = Map.groupBy(links, ({ parent }) => parent)
   for (const table of found) for (const { child } of children.get(table) ?? []) found.add(child)
   return found
 }
 
-export const holdsRowsOf = (tables: ReadonlySet<string>, entry: Entry): boolean =>
-  entry.kind === 'TABLE DATA' && tables.has(sqlNameOf(entry))
+export const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
+  entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
 
 /** Returns the ids of the data entries for the named tables. */
-export function rowsOf(entries: readonly Entry[], names: readonly string[], manifest: Manifest): Set<number> {
-  const tables = tablesCalled(entries, names, manifest)
-  return new Set(entries.filter((entry) => holdsRowsOf(tables, entry)).map(({ id }) => id))
+export function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
+  const tables = resolveTableNames(entries, names, manifest)
+  return new Set(entries.filter((entry) => isDataOfTables(tables, entry)).map(({ id }) => id))
 }
 
 /** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
-export async function shareOf(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
-  const pieces = piecesOf(manifest)
+export async function estimateDumpFraction(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
+  const pieces = findSplitArchive(manifest)
   if (!pieces) return 1
   const sizes = sizesByEntry(pieces.data)
-  const ids = [...rowsOf(await entriesOf(pieces, source), names, manifest)]
+  const ids = [...findDataEntryIds(await readTocEntries(pieces, source), names, manifest)]
   return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
 }
 
-const NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
-const bare = (part: string): string =>
+const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
+const parseIdentifier = (part: string): string =>
   part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

@@ -1,6 +1,6 @@
 import { createReadStream } from 'node:fs'
-import type { Entry } from './archive-head.ts'
-import { beginnings } from './script.ts'
+import type { TocEntry } from './archive-head.ts'
+import { readLinePrefixes } from './script.ts'
 
 /** Matches the comment that pg_dump writes before each object. */
 const HEADING =
@@ -15,17 +15,17 @@ export class ScriptCursor {
   line = 0
   offset = 0
   /** The object and statement that the last line belongs to, and the statement's byte offset. */
-  entry: Entry | undefined
+  entry: TocEntry | undefined
   statement = ''
   start = 0
   readonly #settings = new Map<string, string>()
-  readonly #lines: ReturnType<typeof beginnings>
+  readonly #lines: ReturnType<typeof readLinePrefixes>
   #within: 'nothing' | 'statement' | 'rows' = 'nothing'
   #quote = ''
 
   constructor(file: string) {
     const chunks = { [Symbol.asyncIterator]: () => createReadStream(file)[Symbol.asyncIterator]() }
-    this.#lines = beginnings(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
+    this.#lines = readLinePrefixes(chunks, () => (this.#within === 'rows' ? 3 : Infinity))
   }
 
   /** Reads one line, or a COPY statement with all its rows, which psql would otherwise run as SQL. Returns false at the end of the file. */
@@ -40,8 +40,8 @@ export class ScriptCursor {
     return true
   }
 
-  async moveUntil(isThere: () => boolean): Promise<void> {
-    while (!isThere()) if (!(await this.next())) return
+  async moveUntil(isDone: () => boolean): Promise<void> {
+    while (!isDone()) if (!(await this.next())) return
   }
 
   /** Returns the lines that restore the session state at the current position. */
@@ -54,7 +54,7 @@ export class ScriptCursor {
       if (text === '\\.') this.#within = 'nothing'
     } else if (this.#within === 'nothing' && /^(?:$|--|\\)/.test(text)) {
       const heading = HEADING.exec(text)?.groups
-      if (heading) this.entry = entryOf(heading, this.line)
+      if (heading) this.entry = entryFromHeading(heading, this.line)
       if (/^\\restrict \w+$/.test(text)) this.#settings.set('restrict', text)
     } else this.#readSql(text)
   }
@@ -62,7 +62,7 @@ export class ScriptCursor {
   #readSql(text: string): void {
     if (this.#within === 'nothing' && BEGINS_STATEMENT.test(text)) [this.statement, this.start] = [text, this.offset]
     else this.statement += `\n${text}`
-    this.#quote = quoteAfter(text, this.#quote)
+    this.#quote = findOpenQuote(text, this.#quote)
     this.#within = 'statement'
     if (this.#quote !== '' || !text.endsWith(';')) return
     this.#within = /^COPY .* FROM stdin;$/s.test(this.statement) ? 'rows' : 'nothing'
@@ -77,7 +77,7 @@ export class ScriptCursor {
 }
 
 /** Returns the quote that is still open at the end of the line, or an empty string. A doubled quote is treated as two adjacent strings. */
-function quoteAfter(text: string, before: string): string {
+function findOpenQuote(text: string, before: string): string {
   const opening = /--|['"]|(?<![\w$])\$(?:[a-z_]\w*)?\$/gi
   for (let quote = before; ; ) {
     const end = text.indexOf(quote, opening.lastIndex)
@@ -89,7 +89,7 @@ function quoteAfter(text: string, before: string): string {
 }
 
 /** Returns the byte offsets where the data section and the post-data section start. */
-export async function sectionStarts(file: string): Promise<number[]> {
+export async function findSectionOffsets(file: string): Promise<number[]> {
   const cursor = new ScriptCursor(file)
   const starts: number[] = []
   for (const isData of [true, false]) {
@@ -100,7 +100,7 @@ export async function sectionStarts(file: string): Promise<number[]> {
   return starts
 }
 
-function entryOf({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): Entry {
+function entryFromHeading({ name = '', kind = '', schema = '', owner = '' }: Record<string, string>, id: number): TocEntry {
   const given = (word: string) => (word === '-' ? '' : word)
   return { id, oid: 0, kind, name, schema: given(schema), owner: given(owner), sql: '', copy: '', file: '', needs: [] }
 }

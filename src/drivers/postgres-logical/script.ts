@@ -1,5 +1,5 @@
 /** Parses SQL scripts from pg_dump or pg_restore, to summarize their contents and to find statement boundaries. */
-export interface Script {
+export interface ScriptSummary {
   bytes: number
   /** Whether the script has pg_dump's header comment (`begins`) and its final comment (`complete`). */
   begins: boolean
@@ -28,19 +28,19 @@ export interface Script {
 }
 
 /** Long enough for the statements of interest. Lines are truncated because a row can be a gigabyte long. */
-const MOST_OF_LINE = 16 * 1024
+const MAX_LINE_PREFIX_BYTES = 16 * 1024
 const NEWLINE = 10
 const END_OF_ROWS = Buffer.from('\\.')
 
 /** Yields the first `maxBytes()` bytes of each line, and the line's full length including its newline. */
-export async function* beginnings(
+export async function* readLinePrefixes(
   stream: AsyncIterable<Buffer>,
-  most = () => MOST_OF_LINE,
+  maxBytes = () => MAX_LINE_PREFIX_BYTES,
 ): AsyncGenerator<{ line: Buffer; bytes: number }> {
   let kept: Buffer[] = []
   let bytes = 0
   const take = (piece: Buffer) => {
-    if (bytes < most()) kept.push(piece.subarray(0, most() - bytes))
+    if (bytes < maxBytes()) kept.push(piece.subarray(0, maxBytes() - bytes))
     bytes += piece.length
   }
   for await (const chunk of stream) {
@@ -58,8 +58,8 @@ export async function* beginnings(
   if (bytes > 0) yield { line: Buffer.concat(kept), bytes }
 }
 
-export async function readScript(stream: AsyncIterable<Buffer>): Promise<Script> {
-  const script: Script = {
+export async function summarizeScript(stream: AsyncIterable<Buffer>): Promise<ScriptSummary> {
+  const script: ScriptSummary = {
     bytes: 0,
     begins: false,
     complete: false,
@@ -77,7 +77,7 @@ export async function readScript(stream: AsyncIterable<Buffer>): Promise<Script>
     used: new Set<string>(),
   }
   let rows = false
-  for await (const { line, bytes } of beginnings(stream)) {
+  for await (const { line, bytes } of readLinePrefixes(stream)) {
     script.bytes += bytes
     if (rows) {
       rows = !line.equals(END_OF_ROWS)
@@ -85,8 +85,8 @@ export async function readScript(stream: AsyncIterable<Buffer>): Promise<Script>
     }
     const text = line.toString('utf8')
     rows = /^COPY .* FROM stdin;$/.test(text)
-    note(script, text)
-    noteNames(seen, text)
+    recordLine(script, text)
+    recordNames(seen, text)
   }
   script.roles = [...seen.roles].sort()
   script.made = seen.tables
@@ -94,7 +94,7 @@ export async function readScript(stream: AsyncIterable<Buffer>): Promise<Script>
   return script
 }
 
-function note(script: Script, line: string): void {
+function recordLine(script: ScriptSummary, line: string): void {
   const found = (pattern: RegExp) => pattern.exec(line)?.[1]
   if (line === '-- PostgreSQL database dump') script.begins = true
   if (line === '-- PostgreSQL database dump complete') script.complete = true
@@ -104,7 +104,7 @@ function note(script: Script, line: string): void {
   script.encoding ??= found(/^SET client_encoding = '(.*)';$/)
   script.createDatabase ??= found(/^(CREATE DATABASE .*)$/)
   const owner = found(new RegExp(`^ALTER DATABASE .* OWNER TO (${NAME});$`))
-  if (owner) script.owner ??= plainName(owner)
+  if (owner) script.owner ??= unquoteIdentifier(owner)
   if (TABLE.test(line)) script.tables += 1
   if (/^(COPY .* FROM stdin;|INSERT INTO .*)$/.test(line)) script.filled += 1
   // Detects `pg_dump --clean`, whose DROP statements come before the first CREATE TABLE.
@@ -125,18 +125,18 @@ const ROLES = [
 ]
 const NO_ROLES = ['PUBLIC', 'public', 'CURRENT_USER', 'SESSION_USER']
 
-function noteNames(seen: Record<'roles' | 'tables' | 'made' | 'used', Set<string>>, line: string): void {
+function recordNames(seen: Record<'roles' | 'tables' | 'made' | 'used', Set<string>>, line: string): void {
   const schema = SCHEMA.exec(line)?.[1]
-  if (schema) seen.made.add(plainName(schema))
+  if (schema) seen.made.add(unquoteIdentifier(schema))
   const table = TABLE.exec(line)
   if (table) {
-    const [schema = '', name = ''] = table.slice(1).map((word = '') => plainName(word))
+    const [schema = '', name = ''] = table.slice(1).map((word = '') => unquoteIdentifier(word))
     seen.used.add(schema)
     seen.tables.add(`${schema}.${name}`)
   }
   for (const pattern of ROLES)
     for (const [name] of (pattern.exec(line)?.[1] ?? '').matchAll(new RegExp(NAME, 'g')))
-      if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(plainName(name))
+      if (!NO_ROLES.includes(name) && !name.startsWith('pg_')) seen.roles.add(unquoteIdentifier(name))
 }
 
-const plainName = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)
+const unquoteIdentifier = (name: string): string => (name.startsWith('"') ? name.slice(1, -1).replaceAll('""', '"') : name)

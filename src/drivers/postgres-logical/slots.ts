@@ -1,8 +1,8 @@
-import { happens } from '../../process/wait.ts'
+import { becomesTrue } from '../../process/wait.ts'
 import type { Client } from '../postgres-common/connect.ts'
 
 /** Lists the logical replication slots of `database`, which defaults to the current database. */
-async function logicalSlots(client: Client, database?: string): Promise<string[]> {
+async function listLogicalSlots(client: Client, database?: string): Promise<string[]> {
   const { rows } = await client.query<{ name: string }>(
     'select slot_name::text as name from pg_catalog.pg_replication_slots where database = coalesce($1, current_database()) and not temporary order by 1',
     [database ?? null],
@@ -14,8 +14,8 @@ async function logicalSlots(client: Client, database?: string): Promise<string[]
  * Describes for the confirmation how replacing the current database affects its logical slots and subscriptions. Both stay with the old
  * database when it is renamed.
  */
-export async function replicationEffects(client: Client): Promise<string[]> {
-  const slots = (await logicalSlots(client)).join(', ')
+export async function describeReplicationEffects(client: Client): Promise<string[]> {
+  const slots = (await listLogicalSlots(client)).join(', ')
   const { rows } = await client.query<{ name: string }>(
     `select subname::text as name from pg_catalog.pg_subscription join pg_catalog.pg_database d on d.oid = subdbid
      where datname = current_database() order by 1`,
@@ -32,16 +32,16 @@ export async function replicationEffects(client: Client): Promise<string[]> {
  * operator.
  */
 export async function dropSlots(client: Client, kept: string, live: string): Promise<string[]> {
-  const names = await logicalSlots(client, kept)
+  const names = await listLogicalSlots(client, kept)
   // A terminated consumer session holds its slot for a short time.
   const dropped = async () => {
     await client.query(
       'select pg_catalog.pg_drop_replication_slot(slot_name) from pg_catalog.pg_replication_slots where database = $1 and not active',
       [kept],
     )
-    return (await logicalSlots(client, kept)).length === 0
+    return (await listLogicalSlots(client, kept)).length === 0
   }
-  const free = await happens(dropped, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names.join(', ')} of ${kept} to be free` })
+  const free = await becomesTrue(dropped, { timeoutMs: 30_000, everyMs: 100, what: `the slots ${names.join(', ')} of ${kept} to be free` })
   if (names.length === 0) return []
   if (!free)
     return [
@@ -56,7 +56,7 @@ export async function dropSlots(client: Client, kept: string, live: string): Pro
  * Returns a note for each subscription that is missing or disabled after the swap. A dump restores subscriptions disabled and without their
  * tables, because two subscribers on one slot would each get only part of the changes.
  */
-export async function stoppedSubscriptions(client: Client, kept: string, live: string): Promise<string[]> {
+export async function describeStoppedSubscriptions(client: Client, kept: string, live: string): Promise<string[]> {
   const { rows } = await client.query<{ name: string; isLost: boolean }>(
     `select old.subname::text as name, new.subname is null as "isLost" from pg_catalog.pg_subscription old
      left join pg_catalog.pg_subscription new

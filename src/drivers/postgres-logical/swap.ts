@@ -5,9 +5,9 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { identifier } from '../postgres-common/sql.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
 
-export interface Swap {
+export interface DatabaseSwapOptions {
   /** Connection to the server. It is used with the `maintenance` database, which must differ from `live` and `aside`. */
   connection: string
   maintenance: string
@@ -19,7 +19,7 @@ export interface Swap {
   kept: string
 }
 
-const TRIES = 10
+const MAX_RENAME_ATTEMPTS = 10
 
 /**
  * Renames both databases in one transaction, so that the live name always refers to one of them. Afterwards the old database refuses
@@ -28,13 +28,13 @@ const TRIES = 10
  * A rename locks out new sessions and waits a few seconds for existing ones, which are terminated during that wait. Connections are not
  * disabled beforehand, because a crash could leave them disabled.
  */
-export async function swapNames(swap: Swap): Promise<void> {
+export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void> {
   await withClient(swap.connection, { database: swap.maintenance }, async (killer) => {
-    await refusePrepared(killer, swap.live)
+    await requireNoPreparedTransactions(killer, swap.live)
     for (let attempt = 1; ; attempt += 1) {
-      const failure = await rename(swap, killer)
+      const failure = await trySwap(swap, killer)
       if (!failure) return
-      if ((failure as { code?: string }).code !== '55006' || attempt === TRIES) {
+      if ((failure as { code?: string }).code !== '55006' || attempt === MAX_RENAME_ATTEMPTS) {
         throw new HoldfastError(
           'PROCESS_FAILED',
           `Cannot put the restored database in place: swapping the names of ${swap.live} and ${swap.aside} failed: ${messageOf(failure)}`,
@@ -50,20 +50,20 @@ export async function swapNames(swap: Swap): Promise<void> {
 }
 
 /** Makes one attempt. Returns the error, or undefined if the swap was committed. */
-async function rename({ connection, maintenance, live, aside, oid, kept }: Swap, killer: Client): Promise<unknown> {
+async function trySwap({ connection, maintenance, live, aside, oid, kept }: DatabaseSwapOptions, killer: Client): Promise<unknown> {
   let ended: { error?: unknown } | undefined
   const renaming = withClient(connection, { database: maintenance }, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
-    await client.query(`alter database ${identifier(live)} rename to ${identifier(kept)}`)
-    await client.query(`alter database ${identifier(aside)} rename to ${identifier(live)}`)
+    await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(kept)}`)
+    await client.query(`alter database ${quoteIdentifier(aside)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = coalesce($2, oid::text)', [
       live,
       oid,
     ])
     if (rowCount === 0) throw new Error(`${aside} is not the database that was restored`)
-    await client.query(`alter database ${identifier(kept)} allow_connections false`)
+    await client.query(`alter database ${quoteIdentifier(kept)} allow_connections false`)
     await client.query('commit')
   }).then(
     () => {
@@ -86,7 +86,7 @@ async function rename({ connection, maintenance, live, aside, oid, kept }: Swap,
   return ended?.error
 }
 
-async function refusePrepared(client: Client, live: string): Promise<void> {
+async function requireNoPreparedTransactions(client: Client, live: string): Promise<void> {
   const { rows } = await client.query<{ gid: string }>('select gid from pg_prepared_xacts where database = $1', [live])
   if (rows.length === 0) return
   throw new HoldfastError(

@@ -3,7 +3,7 @@
 type Results<T extends readonly (() => Promise<unknown>)[]> = { [K in keyof T]: T[K] extends () => Promise<infer R> ? R : never }
 
 /** Runs all tasks concurrently. On the first failure it calls `stop`, waits for the other tasks, and then throws that error. */
-export async function together<const T extends readonly (() => Promise<unknown>)[]>(
+export async function runAllOrStop<const T extends readonly (() => Promise<unknown>)[]>(
   tasks: T,
   stop: () => Promise<void>,
 ): Promise<Results<T>> {

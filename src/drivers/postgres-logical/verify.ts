@@ -1,49 +1,49 @@
 /** Verifies a restored logical backup against the content statistics in its manifest. */
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Assertion, Content, Manifest } from '../../core/records.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
-import { amcheck, userAssertions } from '../postgres-common/assertions.ts'
+import type { VerificationCheck, DatabaseContent, Manifest } from '../../core/records.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import { runAmcheck, runUserChecks } from '../postgres-common/assertions.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { compareContent } from '../postgres-common/compare.ts'
-import { contentOf } from '../postgres-common/content.ts'
-import { versionOf } from '../postgres-common/programs.ts'
+import { measureContent } from '../postgres-common/content.ts'
+import { readProgramVersion } from '../postgres-common/programs.ts'
 import { withReaders } from '../postgres-common/readers.ts'
-import { runningInstance } from '../postgres-common/instance.ts'
-import { archiveCommand, rowsCommand } from './commands.ts'
-import { factsOf, recordedIn } from './facts.ts'
+import { findRunningInstance } from '../postgres-common/instance.ts'
+import { archiveCommand, copyRowsCommand } from './commands.ts'
+import { readDatabaseInfo, readRecordedSource } from './facts.ts'
 import { measureDump, measureRows } from './measured.ts'
-import type { ReadySource } from './programs.ts'
-import { startAgain } from './restore.ts'
-import { together } from './together.ts'
+import type { ResolvedLogicalConfig } from './programs.ts'
+import { startScratchInstance } from './restore.ts'
+import { runAllOrStop } from './together.ts'
 
 /**
  * `restore` compares row counts. `full` also compares digests and definitions, and runs pg_amcheck. `assertions` are the user's SQL checks.
  */
-export interface VerifyOptions {
+export interface LogicalVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
 /**
  * Runs all checks on a restored instance, restarting it if necessary. If the server is unavailable or has the wrong encoding, returns only
  * that failed check.
  */
-export async function verify(
-  config: ReadySource,
+export async function verifyDatabase(
+  config: ResolvedLogicalConfig,
   context: DriverContext,
   manifest: Manifest,
-  target: Target,
-  options: VerifyOptions,
-): Promise<Assertion[]> {
-  const started = await engineStarts(config, context, manifest, target)
+  target: RestoredInstance,
+  options: LogicalVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const started = await checkServerStarts(config, context, manifest, target)
   if (!started.ok) return [started]
-  const compare = (within: DriverContext, snapshot?: string) => contentAssertions(config, within, manifest, target, options.depth, snapshot)
+  const compare = (within: DriverContext, snapshot?: string) => checkContent(config, within, manifest, target, options.depth, snapshot)
   const [compared, damage] =
     options.depth === 'full'
-      ? await besideAmcheck(config, context, target, compare)
-      : [await compare(context).catch(orUnreadable(context.signal)), undefined]
-  const own = await userAssertions(target.connection, options.assertions, context.signal)
+      ? await compareWithAmcheck(config, context, target, compare)
+      : [await compare(context).catch(reportAsUnreadable(context.signal)), undefined]
+  const own = await runUserChecks(target.connection, options.assertions, context.signal)
   return [started, ...compared, ...own, ...(damage ? [damage] : [])]
 }
 
@@ -51,34 +51,39 @@ export async function verify(
  * Turns an error into a failed check, because corruption can make a query fail or crash the server. A `HoldfastError` may have other
  * causes, so it is rethrown unless `isDamaged` confirms corruption.
  */
-const orUnreadable =
+const reportAsUnreadable =
   (signal: AbortSignal, isDamaged = async () => false) =>
-  async (error: unknown): Promise<Assertion[]> => {
+  async (error: unknown): Promise<VerificationCheck[]> => {
     if (signal.aborted || (error instanceof HoldfastError && !(await isDamaged()))) throw error
     return [{ name: 'content', ok: false, expected: 'readable', actual: messageOf(error) }]
   }
 
 /** Runs the comparison and pg_amcheck concurrently. The snapshot is taken first, so the comparison does not see the amcheck extension. */
-async function besideAmcheck(
-  { binDir }: ReadySource,
+async function compareWithAmcheck(
+  { binDir }: ResolvedLogicalConfig,
   context: DriverContext,
-  { connection }: Target,
-  compare: (within: DriverContext, snapshot: string) => Promise<Assertion[]>,
-): Promise<readonly [Assertion[], Assertion]> {
+  { connection }: RestoredInstance,
+  compare: (within: DriverContext, snapshot: string) => Promise<VerificationCheck[]>,
+): Promise<readonly [VerificationCheck[], VerificationCheck]> {
   const failed = new AbortController()
   const signal = AbortSignal.any([context.signal, failed.signal])
   return withReaders(connection, { signal }, ({ snapshot }) => {
-    const damage = amcheck({ connection, binDir, signal })
-    const compared = () => compare({ ...context, signal }, snapshot).catch(orUnreadable(signal, async () => !(await damage).ok))
-    return together([compared, () => damage], async () => failed.abort())
+    const damage = runAmcheck({ connection, binDir, signal })
+    const compared = () => compare({ ...context, signal }, snapshot).catch(reportAsUnreadable(signal, async () => !(await damage).ok))
+    return runAllOrStop([compared, () => damage], async () => failed.abort())
   })
 }
 
-async function engineStarts(config: ReadySource, context: DriverContext, manifest: Manifest, target: Target): Promise<Assertion> {
+async function checkServerStarts(
+  config: ResolvedLogicalConfig,
+  context: DriverContext,
+  manifest: Manifest,
+  target: RestoredInstance,
+): Promise<VerificationCheck> {
   const expected = `accepts connections, encoding ${manifest.versions['encoding'] ?? 'as it was'}`
   try {
-    if (target.kind === 'scratch' && !(await runningInstance(join(target.dir, 'data'))))
-      await startAgain(config, target.dir, context.signal)
+    if (target.kind === 'scratch' && !(await findRunningInstance(join(target.dir, 'data'))))
+      await startScratchInstance(config, target.dir, context.signal)
     const encoding = await withClient(
       target.connection,
       {},
@@ -93,22 +98,22 @@ async function engineStarts(config: ReadySource, context: DriverContext, manifes
 }
 
 /** Compares row counts with the manifest, and at depth `full` also digests and definitions. */
-export async function contentAssertions(
-  config: ReadySource,
+export async function checkContent(
+  config: ResolvedLogicalConfig,
   context: DriverContext,
   manifest: Manifest,
-  target: Target,
-  depth: VerifyOptions['depth'],
+  target: RestoredInstance,
+  depth: LogicalVerifyOptions['depth'],
   snapshot?: string,
-): Promise<Assertion[]> {
+): Promise<VerificationCheck[]> {
   const expected = manifest.content
-  if (!expected && manifest.adopted) return [await everythingReads(context, target, depth)]
+  if (!expected && manifest.adopted) return [await checkReadable(context, target, depth)]
   if (!expected) return [{ name: 'content', ok: false, expected: 'recorded in the manifest', actual: 'not recorded' }]
   context.onProgress({ phase: 'compare' })
   if (depth === 'full') return compareDumps(config, context, { manifest, expected, connection: target.connection, snapshot })
-  const { selection } = recordedIn(manifest)
+  const { selection } = readRecordedSource(manifest)
   const actual = await withReaders(target.connection, { count: 2, signal: context.signal, snapshot }, ({ clients }) =>
-    contentOf(clients, {
+    measureContent(clients, {
       carried: 'logical',
       depth: 'counts',
       signal: context.signal,
@@ -119,17 +124,22 @@ export async function contentAssertions(
       onTable: () => context.onProgress({ phase: 'compare' }),
     }),
   )
-  return compareContent(expected, withoutExtraEmpty(expected, actual), { sequences: 'equal', depth: 'counts' })
+  return compareContent(expected, omitUnlistedEmptyTables(expected, actual), { sequences: 'equal', depth: 'counts' })
 }
 
 /** Dumps the restored database in the same way as the source and compares the statistics. */
 async function compareDumps(
-  config: ReadySource,
+  config: ResolvedLogicalConfig,
   { signal }: DriverContext,
-  { manifest, expected, connection, snapshot }: { manifest: Manifest; expected: Content; connection: string; snapshot: string | undefined },
-): Promise<Assertion[]> {
-  const facts = await withClient(connection, {}, factsOf)
-  const { schemas, tables, excludeTables } = recordedIn(manifest).selection
+  {
+    manifest,
+    expected,
+    connection,
+    snapshot,
+  }: { manifest: Manifest; expected: DatabaseContent; connection: string; snapshot: string | undefined },
+): Promise<VerificationCheck[]> {
+  const facts = await withClient(connection, {}, readDatabaseInfo)
+  const { schemas, tables, excludeTables } = readRecordedSource(manifest).selection
   const selected = { ...config, schemas: schemas?.slice(), tables: tables?.slice(), excludeTables: excludeTables?.slice() }
   const options = {
     config: selected,
@@ -143,13 +153,13 @@ async function compareDumps(
   for (const [name, { columns }] of Object.entries(expected.tables)) {
     const table = actual.tables[name]
     if (columns === undefined || table?.columns === undefined || table.columns === columns) continue
-    actual.tables[name] = await measureRows(rowsCommand(name, columns, options), signal)
+    actual.tables[name] = await measureRows(copyRowsCommand(name, columns, options), signal)
   }
-  const printed = { postgresql: facts.version, pg_dump: await versionOf(join(config.binDir, 'pg_dump'), signal) }
-  const other = Object.entries(printed).find(([name, version]) => !sameMajor(manifest.versions[name], version))
+  const printed = { postgresql: facts.version, pg_dump: await readProgramVersion(join(config.binDir, 'pg_dump'), signal) }
+  const other = Object.entries(printed).find(([name, version]) => !isSameMajorVersion(manifest.versions[name], version))
   const assertions = compareContent(
     expected,
-    { ...withoutExtraEmpty(expected, actual), ...(other && { schema: '' }) },
+    { ...omitUnlistedEmptyTables(expected, actual), ...(other && { schema: '' }) },
     { sequences: 'equal' },
   )
   if (!other) return assertions
@@ -159,23 +169,23 @@ async function compareDumps(
   return [...assertions, { name: 'definitions (not compared)', ok: true, expected: taken, actual: `printed by ${name} ${version}` }]
 }
 
-const sameMajor = (one: string | undefined, other: string): boolean =>
+const isSameMajorVersion = (one: string | undefined, other: string): boolean =>
   one === undefined || Number.parseInt(one, 10) === Number.parseInt(other, 10)
 
 /** Ignores empty tables that the manifest does not list. Only their definitions were dumped, as for unlogged tables on a standby. */
-function withoutExtraEmpty(expected: Content, actual: Content): Content {
+function omitUnlistedEmptyTables(expected: DatabaseContent, actual: DatabaseContent): DatabaseContent {
   const tables = Object.entries(actual.tables).filter(([name, { rows }]) => rows > 0 || expected.tables[name] !== undefined)
   return { ...actual, tables: Object.fromEntries(tables) }
 }
 
 /** An imported dump has no recorded statistics, so this only checks that all content is readable. */
-async function everythingReads(
+async function checkReadable(
   { signal, onProgress }: DriverContext,
-  { connection }: Target,
-  depth: VerifyOptions['depth'],
-): Promise<Assertion> {
+  { connection }: RestoredInstance,
+  depth: LogicalVerifyOptions['depth'],
+): Promise<VerificationCheck> {
   const { tables, largeObjects } = await withReaders(connection, { count: 2, signal }, ({ clients }) =>
-    contentOf(clients, {
+    measureContent(clients, {
       carried: 'logical',
       depth: depth === 'full' ? 'digests' : 'counts',
       signal,

@@ -1,36 +1,36 @@
 /** Imports existing pgBackRest backups as recovery points. The backups stay in the pgBackRest repository and are not copied. */
 import { HoldfastError } from '../../core/errors.ts'
-import type { Adoption, ArtifactSink, Captured, DriverContext, FoundBackup, FoundBackups } from '../driver.ts'
-import { type Capturing, referenceTo, storePassphrase } from './capture.ts'
+import type { BackupImporter, ArtifactSink, BackupOutput, DriverContext, ImportableBackup, ImportScanResult } from '../driver.ts'
+import { type PhysicalBackupSetup, buildBackupReference, storePassphrase } from './capture.ts'
 import type { EngineBackup, EngineInfo, PhysicalEngine } from './engine.ts'
 
-type Adopting = Omit<Capturing, 'binDir'>
+type ImportSetup = Omit<PhysicalBackupSetup, 'binDir'>
 
-export function createAdoption(on: Adopting): Adoption {
-  const { engine } = on
+export function createImporter(setup: ImportSetup): BackupImporter {
+  const { engine } = setup
   return {
     async find(_, from, known, own = known) {
-      const strange = from.find((name) => name !== engine.stanza)
-      if (strange !== undefined)
-        throw new HoldfastError('INPUT_INVALID', `Cannot import the stanza ${strange}: this source has the stanza ${engine.stanza}`, {
-          object: strange,
+      const otherStanza = from.find((name) => name !== engine.stanza)
+      if (otherStanza !== undefined)
+        throw new HoldfastError('INPUT_INVALID', `Cannot import the stanza ${otherStanza}: this source has the stanza ${engine.stanza}`, {
+          object: otherStanza,
           next: `leave it out`,
         })
-      return sorted(engine, await engine.info(), { known, own })
+      return classifyBackups(engine, await engine.info(), { known, own })
     },
-    take: (_context: DriverContext, backup, _id, sink) => take(on, backup, sink),
+    take: (_context: DriverContext, backup, _id, sink) => importBackup(setup, backup, sink),
   }
 }
 
 /** Backup labels that already have a recovery point: `known` in any source that uses this stanza, `own` in this source. */
-interface Points {
+interface ImportedLabels {
   known: ReadonlySet<string>
   own: ReadonlySet<string>
 }
 
 /** Splits the backups into importable and skipped. pgBackRest lists them oldest first, so a base is handled before its dependents. */
-function sorted({ stanza }: PhysicalEngine, info: EngineInfo, { known, own }: Points): FoundBackups {
-  const found: FoundBackups = { backups: [], already: 0, left: [] }
+function classifyBackups({ stanza }: PhysicalEngine, info: EngineInfo, { known, own }: ImportedLabels): ImportScanResult {
+  const found: ImportScanResult = { backups: [], already: 0, left: [] }
   const points = new Set(own)
   for (const backup of info.backups) {
     const from = `stanza ${stanza}, ${backup.label}`
@@ -38,18 +38,18 @@ function sorted({ stanza }: PhysicalEngine, info: EngineInfo, { known, own }: Po
       found.already += 1
       continue
     }
-    const why = unfit(backup, info, { known, own: points })
+    const why = findSkipReason(backup, info, { known, own: points })
     if (why !== undefined) found.left.push({ from, ...why })
-    else found.backups.push(describe(backup, from))
+    else found.backups.push(describeBackup(backup, from))
     if (why === undefined) points.add(backup.label)
   }
   return found
 }
 
-function unfit(
+function findSkipReason(
   { pointId, givenUp, systemId, needs }: EngineBackup,
   info: EngineInfo,
-  { known, own }: Points,
+  { known, own }: ImportedLabels,
 ): { why: string; broken: boolean } | undefined {
   if (givenUp) return { why: 'it belongs to a cancelled backup, and will be deleted', broken: false }
   if (pointId !== undefined) return { why: `it belongs to ${pointId}, which is being created or was deleted`, broken: false }
@@ -62,7 +62,7 @@ function unfit(
   return { why: `it needs ${missing.join(', ')}, which cannot be imported`, broken: true }
 }
 
-function describe({ label, type, startedAt, stoppedAt, sizeBytes, pageErrors }: EngineBackup, from: string): FoundBackup {
+function describeBackup({ label, type, startedAt, stoppedAt, sizeBytes, pageErrors }: EngineBackup, from: string): ImportableBackup {
   return {
     origin: label,
     from,
@@ -79,12 +79,12 @@ function describe({ label, type, startedAt, stoppedAt, sizeBytes, pageErrors }: 
   }
 }
 
-async function take(
-  on: Adopting,
-  { origin, warnings }: FoundBackup,
+async function importBackup(
+  setup: ImportSetup,
+  { origin, warnings }: ImportableBackup,
   sink: ArtifactSink,
-): Promise<Captured & { versions: Record<string, string> }> {
-  const { engine } = on
+): Promise<BackupOutput & { versions: Record<string, string> }> {
+  const { engine } = setup
   const { backups, postgresVersion } = await engine.info()
   const backup = backups.find(({ label }) => label === origin)
   if (!backup)
@@ -94,7 +94,7 @@ async function take(
     })
   return {
     artifacts: await storePassphrase(engine, sink),
-    reference: await referenceTo(on, backup),
+    reference: await buildBackupReference(setup, backup),
     consistency: { time: backup.stoppedAt, lsn: backup.lsnStop, timeline: backup.timeline, systemId: backup.systemId },
     sizeBytes: backup.sizeBytes,
     storedBytes: backup.addedBytes,

@@ -1,33 +1,33 @@
 /** Prunes WAL that is older than the point-in-time recovery window, except the WAL that remaining backups need to become consistent. */
 import type { ArchiveExpiry } from '../../contract/results.ts'
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import type { Manifest } from '../../core/records.ts'
-import { type ArchivedBackup, basesOfWindow, planWalExpiry } from '../../core/wal-expiry.ts'
-import type { ArchiveKeeping } from '../driver.ts'
-import { baseOfBackup, systemsOf } from './bases.ts'
+import { type ArchivedBackup, listWindowBaseLabels, planWalExpiry } from '../../core/wal-expiry.ts'
+import type { WalRetentionRequest } from '../driver.ts'
+import { pitrBaseFromBackup, listDatabaseSystems } from './bases.ts'
 import type { EngineBackup, PhysicalEngine } from './engine.ts'
-import { hasOwnWal } from './own-wal.ts'
+import { hasBundledWal } from './own-wal.ts'
 
-const NOTHING = { segments: 0, bytes: 0 }
-const MEANWHILE = 'a backup is running: the next retention run continues'
+const NOTHING_PRUNED = { segments: 0, bytes: 0 }
+const BACKUP_RUNNING = 'a backup is running: the next retention run continues'
 
 export async function expireArchive(
   engine: PhysicalEngine,
-  { window, points, leaving = [], dryRun }: ArchiveKeeping,
+  { window, points, leaving = [], dryRun }: WalRetentionRequest,
   now = Date.now(),
 ): Promise<ArchiveExpiry> {
   const [{ backups, busy }, archive] = await Promise.all([engine.info(), engine.archive()])
-  if (busy) return { ...NOTHING, left: MEANWHILE }
+  if (busy) return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
   const gone = new Set(leaving.flatMap(({ reference }) => reference?.label ?? []))
-  const staying = backups.filter(({ label }) => !gone.has(label))
-  const plan = planWalExpiry(archive, staying.map(asArchived(points)), now - seconds(window) * 1000)
-  if ('left' in plan) return { ...NOTHING, ...plan }
-  const without = points.find(({ manifest }) => plan.alone.includes(labelOf(manifest)) && !hasOwnWal(manifest))
-  if (without)
+  const remaining = backups.filter(({ label }) => !gone.has(label))
+  const plan = planWalExpiry(archive, remaining.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000)
+  if ('left' in plan) return { ...NOTHING_PRUNED, ...plan }
+  const pointWithoutWal = points.find(({ manifest }) => plan.alone.includes(labelOf(manifest)) && !hasBundledWal(manifest))
+  if (pointWithoutWal)
     return {
       segments: 0,
       bytes: 0,
-      left: `${without.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
+      left: `${pointWithoutWal.manifest.id} needs the archive, because an old version of Holdfast stored it without its own WAL`,
     }
   const expired = new Set(plan.segments)
   const bytes = archive.segments.reduce((sum, segment) => sum + (expired.has(segment.wal) ? (segment.bytes ?? 0) : 0), 0)
@@ -35,7 +35,7 @@ export async function expireArchive(
     // pgBackRest counts retention from its newest backup. If a backup was added since the plan, it would delete WAL that the plan keeps.
     const now = await engine.info()
     if (now.busy || now.backups.map(({ label }) => label).join() !== backups.map(({ label }) => label).join())
-      return { ...NOTHING, left: MEANWHILE }
+      return { ...NOTHING_PRUNED, left: BACKUP_RUNNING }
     await engine.expireWal(plan.keepFulls)
   }
   return { segments: expired.size, bytes }
@@ -46,22 +46,24 @@ const labelOf = ({ reference }: Manifest) => reference?.label ?? ''
 /** Returns the labels of the backups that the recovery window needs, regardless of the retention rules for their recovery points. */
 export async function findBases(
   engine: PhysicalEngine,
-  { window, points }: Pick<ArchiveKeeping, 'window' | 'points'>,
+  { window, points }: Pick<WalRetentionRequest, 'window' | 'points'>,
   now = Date.now(),
 ): Promise<string[]> {
-  const systems = await systemsOf(engine)
-  return systems.flatMap(({ archive, backups }) => basesOfWindow(archive, backups.map(asArchived(points)), now - seconds(window) * 1000))
+  const systems = await listDatabaseSystems(engine)
+  return systems.flatMap(({ archive, backups }) =>
+    listWindowBaseLabels(archive, backups.map(toArchivedBackup(points)), now - parseDurationSeconds(window) * 1000),
+  )
 }
 
 /**
  * Returns a converter to the planner's backup type. It dates a backup by the completion time of its recovery point, because retention uses
  * that time to find the start of the window.
  */
-function asArchived(points: ArchiveKeeping['points']): (backup: EngineBackup) => ArchivedBackup {
+function toArchivedBackup(points: WalRetentionRequest['points']): (backup: EngineBackup) => ArchivedBackup {
   const bases = new Map(points.filter(({ sound }) => sound).map(({ manifest }) => [labelOf(manifest), manifest.completedAt]))
   return (backup) => {
     const completedAt = bases.get(backup.label)
     const { type, needs, stoppedAt } = backup
-    return { ...baseOfBackup(backup), type, needs, base: completedAt !== undefined, stoppedAt: completedAt ?? stoppedAt }
+    return { ...pitrBaseFromBackup(backup), type, needs, base: completedAt !== undefined, stoppedAt: completedAt ?? stoppedAt }
   }
 }

@@ -1,6 +1,6 @@
 /** Checks that a cluster archives its WAL, and forces a WAL switch to bring the archive up to date. */
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import type { Finding, PreflightFinding } from '../driver.ts'
+import type { HealthCheckResult, SourcePreflightCheck } from '../driver.ts'
 
 export interface ArchiveHealth {
   walLevel: string
@@ -19,7 +19,7 @@ export interface ArchiveHealth {
   pendingBytes?: number
 }
 
-const QUERY = `
+const ARCHIVE_HEALTH_SQL = `
   select current_setting('wal_level') as "walLevel", current_setting('archive_mode') as "archiveMode", current_setting('archive_command') as "archiveCommand",
     (select setting::int from pg_settings where name = 'archive_timeout') as "archiveTimeoutSeconds",
     last_archived_wal as "lastArchivedWal", last_archived_time as "lastArchivedAt", last_failed_wal as "lastFailedWal", last_failed_time as "lastFailedAt",
@@ -28,23 +28,23 @@ const QUERY = `
   from pg_stat_archiver`
 
 /** Connects to the cluster and calls `readArchiveHealth`. */
-export async function archiveHealth(connection: string): Promise<ArchiveHealth> {
+export async function fetchArchiveHealth(connection: string): Promise<ArchiveHealth> {
   return withClient(connection, {}, readArchiveHealth)
 }
 
 /** Reads the archiving settings and `pg_stat_archiver`. */
 export async function readArchiveHealth(client: Client): Promise<ArchiveHealth> {
-  const { rows } = await client.query(QUERY)
+  const { rows } = await client.query(ARCHIVE_HEALTH_SQL)
   const found = Object.fromEntries(
     Object.entries(rows[0] as Record<string, unknown>)
       .filter(([, value]) => value !== null)
       .map(([key, value]) => [key, value instanceof Date ? value.toISOString() : value]),
   ) as unknown as ArchiveHealth
-  const pendingBytes = await pendingWal(client, found.lastArchivedWal)
+  const pendingBytes = await readPendingWalBytes(client, found.lastArchivedWal)
   return pendingBytes === undefined ? found : { ...found, pendingBytes }
 }
 
-async function pendingWal(client: Client, wal: string | undefined): Promise<number | undefined> {
+async function readPendingWalBytes(client: Client, wal: string | undefined): Promise<number | undefined> {
   if (!wal || !/^[0-9A-F]{24}$/.test(wal)) return undefined
   const { rows } = await client.query<{ bytes: string }>(
     `
@@ -56,7 +56,7 @@ async function pendingWal(client: Client, wal: string | undefined): Promise<numb
   return rows[0] ? Number(rows[0].bytes) : undefined
 }
 
-export interface HealthLimits {
+export interface ArchiveExpectations {
   rpoSeconds?: number
   /** The `archive_command` to recommend. */
   command: string
@@ -65,36 +65,40 @@ export interface HealthLimits {
 }
 
 /** Returns one preflight check per archiving setting. Each failed check says how to correct the setting. */
-export function explainArchive(
+export function checkArchiveHealth(
   health: ArchiveHealth,
-  { rpoSeconds, command, program = 'pgbackrest archive-push' }: HealthLimits,
-): (Finding & { required: boolean })[] {
+  { rpoSeconds, command, program = 'pgbackrest archive-push' }: ArchiveExpectations,
+): (HealthCheckResult & { required: boolean })[] {
   const mode = health.archiveMode !== 'off'
   return [
-    finding(
+    requiredCheck(
       'wal_level',
       ['replica', 'logical'].includes(health.walLevel),
       `wal_level is ${health.walLevel}`,
       'set wal_level = replica and restart: minimal WAL cannot be replayed',
     ),
-    finding(
+    requiredCheck(
       'archive_mode',
       mode,
       `archive_mode is ${health.archiveMode}`,
       'set archive_mode = on and restart: without it no WAL leaves the host',
     ),
-    commandFinding(health, command, program),
-    timeoutFinding(health, rpoSeconds),
-    ...(mode ? [archiverFinding(health)] : []),
+    checkArchiveCommand(health, command, program),
+    checkArchiveTimeout(health, rpoSeconds),
+    ...(mode ? [checkArchiverStatus(health)] : []),
   ]
 }
 
-function commandFinding({ archiveCommand }: ArchiveHealth, command: string, program: string): Finding & { required: boolean } {
+function checkArchiveCommand(
+  { archiveCommand }: ArchiveHealth,
+  command: string,
+  program: string,
+): HealthCheckResult & { required: boolean } {
   const name = 'archive_command'
   if (archiveCommand === '' || archiveCommand === '(disabled)')
-    return finding(name, false, 'archive_command is empty', `set archive_command = '${command}' and reload`)
+    return requiredCheck(name, false, 'archive_command is empty', `set archive_command = '${command}' and reload`)
   if (/^\s*(\/usr)?(\/bin\/)?(true|false|:|exit 0)\s*$/.test(archiveCommand)) {
-    return finding(
+    return requiredCheck(
       name,
       false,
       `archive_command is "${archiveCommand}", which does not archive anything`,
@@ -102,17 +106,17 @@ function commandFinding({ archiveCommand }: ArchiveHealth, command: string, prog
     )
   }
   if (!archiveCommand.includes(program.split(' ')[0] ?? '')) {
-    return finding(
+    return requiredCheck(
       name,
       false,
       `archive_command is "${archiveCommand}", which is not ${program}`,
       `set archive_command = '${command}' and reload`,
     )
   }
-  return finding(name, true, `archive_command is "${archiveCommand}"`)
+  return requiredCheck(name, true, `archive_command is "${archiveCommand}"`)
 }
 
-function timeoutFinding({ archiveTimeoutSeconds: seconds }: ArchiveHealth, rpoSeconds: number | undefined): PreflightFinding {
+function checkArchiveTimeout({ archiveTimeoutSeconds: seconds }: ArchiveHealth, rpoSeconds: number | undefined): SourcePreflightCheck {
   const detail = seconds === 0 ? 'archive_timeout is 0: a segment is archived only when it is full' : `archive_timeout is ${seconds} s`
   const ok = rpoSeconds === undefined ? seconds > 0 : seconds > 0 && seconds <= rpoSeconds
   const goal = rpoSeconds === undefined ? '60s' : `${Math.max(1, Math.min(60, rpoSeconds))}s`
@@ -120,13 +124,17 @@ function timeoutFinding({ archiveTimeoutSeconds: seconds }: ArchiveHealth, rpoSe
     rpoSeconds === undefined
       ? 'while the database is idle, its last writes are not archived'
       : `you may lose at most ${rpoSeconds} s (objectives.rpo)`
-  return { ...finding('archive_timeout', ok, detail, `set archive_timeout = ${goal} and reload: ${why}`), required: false, report: 'note' }
+  return {
+    ...requiredCheck('archive_timeout', ok, detail, `set archive_timeout = ${goal} and reload: ${why}`),
+    required: false,
+    report: 'note',
+  }
 }
 
-function archiverFinding(health: ArchiveHealth): PreflightFinding {
+function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
   const { failing, lastFailedWal, lastFailedAt, lastArchivedWal, lastArchivedAt } = health
   if (failing) {
-    return finding(
+    return requiredCheck(
       'archiver',
       false,
       `archiving fails: ${lastFailedWal} at ${lastFailedAt}; the last archived segment is ${lastArchivedWal ?? 'none'}`,
@@ -135,17 +143,17 @@ function archiverFinding(health: ArchiveHealth): PreflightFinding {
   }
   if (!lastArchivedWal)
     return {
-      ...finding('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again'),
+      ...requiredCheck('archiver', false, 'nothing has been archived yet', 'run select pg_switch_wal(), then check again'),
       required: false,
       report: 'note',
     }
-  return finding(
+  return requiredCheck(
     'archiver',
     true,
     `${lastArchivedWal} was archived at ${lastArchivedAt}${health.pendingBytes === undefined ? '' : `; ${health.pendingBytes} bytes of WAL since`}`,
   )
 }
 
-function finding(name: string, ok: boolean, detail: string, next?: string): Finding & { required: boolean } {
+function requiredCheck(name: string, ok: boolean, detail: string, next?: string): HealthCheckResult & { required: boolean } {
   return { name, ok, detail, required: true, ...(ok || next === undefined ? {} : { next }) }
 }

@@ -6,23 +6,23 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { messageOf } from '../../core/errors.ts'
-import type { Content } from '../../core/records.ts'
+import type { DatabaseContent } from '../../core/records.ts'
 import { type Client, closeSession, connect } from '../postgres-common/connect.ts'
-import { contentOf } from '../postgres-common/content.ts'
-import { relationsOf } from '../postgres-common/relations.ts'
-import { movedBetween, sequencesOf } from '../postgres-common/sequences.ts'
+import { measureContent } from '../postgres-common/content.ts'
+import { listRelations } from '../postgres-common/relations.ts'
+import { mergeSequenceReadings, readSequences } from '../postgres-common/sequences.ts'
 
-export interface Mark {
+export interface BackupRestorePoint {
   /** Name of the restore point in the WAL. Missing if the role may not create restore points. */
   restorePoint?: string
   lsn: string
   time: string
   /** Table contents at the restore point. Recorded only with a barrier. */
-  content?: Content
+  content?: DatabaseContent
   warnings: string[]
 }
 
-export interface MarkOptions {
+export interface RestorePointOptions {
   name: string
   signal: AbortSignal
   /** Called periodically while contents are read. */
@@ -31,13 +31,13 @@ export interface MarkOptions {
   binDir: string
 }
 
-const TRIES = 4
-const LOCK_MS = 2_000
+const MAX_BARRIER_ATTEMPTS = 4
+const LOCK_TIMEOUT_MS = 2_000
 /** If the worker hangs while it holds the locks, the server ends its session after this time and writers continue. */
-const FROZEN_MS = 10_000
+const IDLE_IN_TRANSACTION_TIMEOUT_MS = 10_000
 
 /** SQLSTATEs worth a retry: lock not available, statement timeout, deadlock, and a table that was dropped concurrently. */
-const AGAIN = ['55P03', '57014', '40P01', '42P01']
+const RETRYABLE_SQLSTATES = ['55P03', '57014', '40P01', '42P01']
 /** Matches lock failures in the output of pg_dump. */
 const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
 
@@ -45,7 +45,10 @@ const DUMP_CANNOT_LOCK = /LOCK TABLE|IN ACCESS SHARE MODE/
  * Writes a restore point behind a barrier and records the contents. Returns `{ refused }` with the reason if a privilege is missing or all
  * attempts to lock fail.
  */
-export async function markBehindBarrier(connection: string, options: MarkOptions): Promise<Mark | { refused: string }> {
+export async function createRestorePointWithBarrier(
+  connection: string,
+  options: RestorePointOptions,
+): Promise<BackupRestorePoint | { refused: string }> {
   for (let attempt = 1; ; attempt++) {
     try {
       return await tryBarrier(connection, options)
@@ -53,14 +56,14 @@ export async function markBehindBarrier(connection: string, options: MarkOptions
       const code = (error as { code?: string }).code ?? ''
       options.signal.throwIfAborted()
       if (code === '42501') return { refused: messageOf(error) }
-      if (!AGAIN.includes(code) && !DUMP_CANNOT_LOCK.test(messageOf(error))) throw error
-      if (attempt === TRIES) return { refused: `${messageOf(error)} (${TRIES} tries)` }
+      if (!RETRYABLE_SQLSTATES.includes(code) && !DUMP_CANNOT_LOCK.test(messageOf(error))) throw error
+      if (attempt === MAX_BARRIER_ATTEMPTS) return { refused: `${messageOf(error)} (${MAX_BARRIER_ATTEMPTS} tries)` }
     }
     await delay(100 + Math.random() * 400 * attempt, undefined, { signal: options.signal })
   }
 }
 
-async function tryBarrier(connection: string, options: MarkOptions): Promise<Mark> {
+async function tryBarrier(connection: string, options: RestorePointOptions): Promise<BackupRestorePoint> {
   const { name, signal } = options
   const holder = await connect(connection)
   const reader = await connect(connection).catch(async (error: unknown) => {
@@ -72,24 +75,24 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
   }
   signal.addEventListener('abort', stop, { once: true })
   try {
-    const tables = await lockable(holder)
+    const tables = await listTablesToLock(holder)
     // TRUNCATE and table rewrites ignore snapshots, so the reader takes a weak lock to block them until it has finished. The reader must
     // lock first. Otherwise it could queue behind an ALTER TABLE that waits for the holder, while the holder waits for the reader.
-    await reader.query(`begin isolation level repeatable read read only; set local lock_timeout = ${LOCK_MS}`)
+    await reader.query(`begin isolation level repeatable read read only; set local lock_timeout = ${LOCK_TIMEOUT_MS}`)
     if (tables.length > 0) await reader.query(`lock table ${tables.join(', ')} in access share mode`)
     await holder.query(
-      `begin; set local lock_timeout = ${LOCK_MS}; set local statement_timeout = ${LOCK_MS}; set local idle_in_transaction_session_timeout = ${FROZEN_MS}`,
+      `begin; set local lock_timeout = ${LOCK_TIMEOUT_MS}; set local statement_timeout = ${LOCK_TIMEOUT_MS}; set local idle_in_transaction_session_timeout = ${IDLE_IN_TRANSACTION_TIMEOUT_MS}`,
     )
     if (tables.length > 0) await holder.query(`lock table ${tables.join(', ')} in share mode`)
     // Snapshots and locks do not apply to sequences. At the restore point, each sequence is between its values before and after.
-    const before = await sequencesOf(holder)
-    const { id } = await one<{ id: string }>(holder, 'select pg_export_snapshot() as id')
+    const before = await readSequences(holder)
+    const { id } = await queryOneRow<{ id: string }>(holder, 'select pg_export_snapshot() as id')
     await reader.query(`set transaction snapshot '${id}'`)
-    const point = await restorePoint(holder, name)
+    const point = await writeRestorePoint(holder, name)
     await holder.query('commit')
-    const sequences = movedBetween(before, await sequencesOf(holder))
+    const sequences = mergeSequenceReadings(before, await readSequences(holder))
     // pg_dump may queue behind a TRUNCATE that waits for the reader, which waits for pg_dump: the server cannot see this deadlock.
-    const content = await physicalContent(reader, connection, { ...options, lockWaitMs: LOCK_MS })
+    const content = await readPhysicalContent(reader, connection, { ...options, lockWaitMs: LOCK_TIMEOUT_MS })
     await reader.query('commit')
     return { ...point, content: { ...content, sequences }, warnings: [] }
   } finally {
@@ -99,13 +102,13 @@ async function tryBarrier(connection: string, options: MarkOptions): Promise<Mar
 }
 
 /** Reads the contents visible in the session's snapshot, limited to data that WAL replay to a barrier reproduces exactly. */
-export async function physicalContent(
+export async function readPhysicalContent(
   client: Client,
   connection: string,
-  { binDir, signal, onProgress, lockWaitMs }: Omit<MarkOptions, 'name'> & { lockWaitMs?: number },
-): Promise<Content> {
-  const { id: snapshot } = await one<{ id: string }>(client, 'select pg_export_snapshot() as id')
-  return contentOf(client, {
+  { binDir, signal, onProgress, lockWaitMs }: Omit<RestorePointOptions, 'name'> & { lockWaitMs?: number },
+): Promise<DatabaseContent> {
+  const { id: snapshot } = await queryOneRow<{ id: string }>(client, 'select pg_export_snapshot() as id')
+  return measureContent(client, {
     carried: 'physical',
     sequences: false,
     schema: { connection, binDir, snapshot, ...(lockWaitMs !== undefined && { lockWaitMs }) },
@@ -117,13 +120,13 @@ export async function physicalContent(
 }
 
 /** Writes a restore point without recording contents. If the role may not create restore points, returns the current LSN and a warning. */
-export async function markWithoutBarrier(connection: string, { name }: MarkOptions): Promise<Mark> {
+export async function createRestorePointWithoutBarrier(connection: string, { name }: RestorePointOptions): Promise<BackupRestorePoint> {
   const client = await connect(connection)
   try {
-    return { ...(await restorePoint(client, name)), warnings: [] }
+    return { ...(await writeRestorePoint(client, name)), warnings: [] }
   } catch (error) {
     if ((error as { code?: string }).code !== '42501') throw error
-    const { lsn, time } = await one<{ lsn: string; time: Date }>(
+    const { lsn, time } = await queryOneRow<{ lsn: string; time: Date }>(
       client,
       'select pg_current_wal_lsn()::text as lsn, clock_timestamp() as time',
     )
@@ -137,8 +140,8 @@ export async function markWithoutBarrier(connection: string, { name }: MarkOptio
   }
 }
 
-async function restorePoint(client: Client, name: string): Promise<{ restorePoint: string; lsn: string; time: string }> {
-  const { lsn, time } = await one<{ lsn: string; time: Date }>(
+async function writeRestorePoint(client: Client, name: string): Promise<{ restorePoint: string; lsn: string; time: string }> {
+  const { lsn, time } = await queryOneRow<{ lsn: string; time: Date }>(
     client,
     `select pg_create_restore_point('${name}')::text as lsn, clock_timestamp() as time`,
   )
@@ -148,16 +151,19 @@ async function restorePoint(client: Client, name: string): Promise<{ restorePoin
 /**
  * Lists the tables that the barrier locks, sorted so that all barriers lock in the same order. Includes `pg_largeobject` for a superuser.
  */
-async function lockable(client: Client): Promise<string[]> {
-  const tables = (await relationsOf(client))
+async function listTablesToLock(client: Client): Promise<string[]> {
+  const tables = (await listRelations(client))
     .filter(({ kind, unlogged }) => kind === 'table' && !unlogged)
     .map(({ name }) => name)
     .sort()
-  const { superuser } = await one<{ superuser: boolean }>(client, 'select rolsuper as superuser from pg_roles where rolname = current_user')
+  const { superuser } = await queryOneRow<{ superuser: boolean }>(
+    client,
+    'select rolsuper as superuser from pg_roles where rolname = current_user',
+  )
   return superuser ? [...tables, 'pg_catalog.pg_largeobject'] : tables
 }
 
-async function one<Row extends object>(client: Client, sql: string): Promise<Row> {
+async function queryOneRow<Row extends object>(client: Client, sql: string): Promise<Row> {
   const { rows } = await client.query<Row>(sql)
   const row = rows[0]
   if (!row) throw new Error(`no row: ${sql}`)

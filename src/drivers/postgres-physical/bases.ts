@@ -1,12 +1,12 @@
 /** Plans point-in-time recovery: describes base backups, computes the recoverable windows and selects the base backup for a target. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { PitrBase } from '../../core/planning.ts'
-import type { Manifest, Reference } from '../../core/records.ts'
-import { type Archive, timelineOf } from '../../core/wal.ts'
+import type { Manifest, EngineBackupReference } from '../../core/records.ts'
+import { type WalArchiveListing, parseSegmentTimeline } from '../../core/wal.ts'
 import type { EngineBackup, PhysicalEngine } from './engine.ts'
 
 /** A physical backup as recorded in a manifest, whether its files are in pgBackRest or in the recovery point. */
-export interface BackupFacts {
+export interface PhysicalBackup {
   label: string
   walStart: string
   walStop: string
@@ -23,8 +23,8 @@ export interface BackupFacts {
  * Returns the physical backup that a manifest records.
  * @throws INTEGRITY if the manifest has none.
  */
-export function backupOf({ id, reference, consistency }: Manifest): BackupFacts {
-  const found = reference ?? (consistency['backup'] as BackupFacts | undefined)
+export function getPhysicalBackup({ id, reference, consistency }: Manifest): PhysicalBackup {
+  const found = reference ?? (consistency['backup'] as PhysicalBackup | undefined)
   if (found) return found
   throw new HoldfastError('INTEGRITY', `the manifest of ${id} has no physical backup`, { object: id })
 }
@@ -33,35 +33,35 @@ export function backupOf({ id, reference, consistency }: Manifest): BackupFacts 
  * Returns the manifest's reference to a backup in the pgBackRest repository.
  * @throws INTEGRITY if the manifest has none.
  */
-export function referenceOf({ id, reference }: Manifest): Reference {
+export function getBackupReference({ id, reference }: Manifest): EngineBackupReference {
   if (reference) return reference
   throw new HoldfastError('INTEGRITY', `the manifest of ${id} names no physical backup`, { object: id })
 }
 
 /** Converts a manifest to a base backup for the point-in-time planner. */
-export function baseOf(manifest: Manifest): PitrBase {
+export function pitrBaseFromManifest(manifest: Manifest): PitrBase {
   const { consistency } = manifest
-  const { label, walStart, walStop, lsnStop, stoppedAt } = backupOf(manifest)
+  const { label, walStart, walStop, lsnStop, stoppedAt } = getPhysicalBackup(manifest)
   return {
     label,
-    timeline: timelineOf(walStop),
+    timeline: parseSegmentTimeline(walStop),
     systemId: consistency.systemId ?? '',
     walStart,
     walStop,
     // If the end of the backup was not recorded, use the restore point, which is slightly later.
-    lsnStop: text(lsnStop) ?? consistency.lsn ?? '0/0',
-    stoppedAt: text(stoppedAt) ?? consistency.time,
-    ...marks(manifest),
+    lsnStop: asString(lsnStop) ?? consistency.lsn ?? '0/0',
+    stoppedAt: asString(stoppedAt) ?? consistency.time,
+    ...getRestorePointFields(manifest),
   }
 }
 
-export function baseOfBackup(backup: EngineBackup, manifest?: Manifest): PitrBase {
+export function pitrBaseFromBackup(backup: EngineBackup, manifest?: Manifest): PitrBase {
   const { label, timeline, systemId, walStart, walStop, lsnStop, stoppedAt } = backup
-  return { label, timeline, systemId, walStart, walStop, lsnStop, stoppedAt, ...(manifest ? marks(manifest) : {}) }
+  return { label, timeline, systemId, walStart, walStop, lsnStop, stoppedAt, ...(manifest ? getRestorePointFields(manifest) : {}) }
 }
 
-export interface System {
-  archive: Archive
+export interface DatabaseSystemBackups {
+  archive: WalArchiveListing
   backups: EngineBackup[]
 }
 
@@ -69,9 +69,9 @@ export interface System {
  * Groups backups and WAL archives by database system, newest first. Each major upgrade of PostgreSQL creates a new system with its own
  * archive.
  */
-export async function systemsOf(engine: PhysicalEngine): Promise<[System, ...System[]]> {
+export async function listDatabaseSystems(engine: PhysicalEngine): Promise<[DatabaseSystemBackups, ...DatabaseSystemBackups[]]> {
   const { backups, systemId } = await engine.info()
-  const system = async (id: string | undefined): Promise<System> => ({
+  const system = async (id: string | undefined): Promise<DatabaseSystemBackups> => ({
     archive: await engine.archive(id),
     backups: backups.filter((backup) => backup.systemId === id),
   })
@@ -80,10 +80,10 @@ export async function systemsOf(engine: PhysicalEngine): Promise<[System, ...Sys
   return Promise.all([system(systemId), ...[...others].map(system)])
 }
 
-function marks({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
-  const nextXid = text(consistency.nextXid)
+function getRestorePointFields({ consistency }: Manifest): Pick<PitrBase, 'nextXid' | 'restorePoint'> {
+  const nextXid = asString(consistency.nextXid)
   const { restorePoint: name, lsn } = consistency
   return { ...(nextXid ? { nextXid } : {}), ...(name && lsn ? { restorePoint: { name, lsn } } : {}) }
 }
 
-const text = (value: unknown): string | undefined => (typeof value === 'string' ? value : undefined)
+const asString = (value: unknown): string | undefined => (typeof value === 'string' ? value : undefined)

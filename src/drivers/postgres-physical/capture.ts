@@ -1,17 +1,17 @@
 /** Takes a backup with pgBackRest, writes a restore point after it, and describes both for the manifest. */
-import { physicalOmissions } from '../postgres-common/omissions.ts'
-import type { Artifact, Reference } from '../../core/records.ts'
+import { listPhysicalOmissions } from '../postgres-common/omissions.ts'
+import type { Artifact, EngineBackupReference } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { parseConnection } from '../postgres-common/connect.ts'
 import { watchSessions } from '../postgres-common/watch-sessions.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
-import { removeGivenUp, typeToTake } from './given-up.ts'
-import { segmentsToMark, storeOwnWal } from './own-wal.ts'
-import { firstFreeXid, setMark, settleTimeline } from './set-mark.ts'
-import { switchAndAwait } from './switch-wal.ts'
+import { removeOrphanBackups, selectBackupType } from './given-up.ts'
+import { listSegmentsToRestorePoint, storeBundledWal } from './own-wal.ts'
+import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from './set-mark.ts'
+import { switchWalAndAwaitArchive } from './switch-wal.ts'
 
-export interface Capturing {
+export interface PhysicalBackupSetup {
   engine: PhysicalEngine
   connection: string
   barrier: boolean
@@ -21,36 +21,40 @@ export interface Capturing {
 }
 
 /** How long a retry waits for the pgBackRest process of an earlier attempt to exit. */
-const EARLIER_TRY_MS = 600_000
+const EARLIER_ATTEMPT_TIMEOUT_MS = 600_000
 
-export async function capturePhysical(
-  on: Capturing,
+export async function takePhysicalBackup(
+  setup: PhysicalBackupSetup,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   sink: ArtifactSink,
-): Promise<Captured> {
-  const { engine } = on
+): Promise<BackupOutput> {
+  const { engine } = setup
   const warnings: string[] = []
-  await settleTimeline(on.connection)
+  await checkpointAfterPromotion(setup.connection)
   // pgBackRest is silent while the server runs the checkpoint at the start of a backup.
-  const { backup, again } = await watchSessions(on.connection, 'pgBackRest [backup]', takeOnce(on, context, request, warnings))
+  const { backup, again } = await watchSessions(
+    setup.connection,
+    'pgBackRest [backup]',
+    takeOrReuseBackup(setup, context, request, warnings),
+  )
   // pgBackRest never expires its last full backup. After this backup, an orphaned full backup may have become removable.
-  warnings.push(...(await removeGivenUp(engine)))
+  warnings.push(...(await removeOrphanBackups(engine)))
   context.onProgress({ phase: 'mark' })
-  const nextXid = await firstFreeXid(on.connection)
-  const mark = await setMark(on, context, request.id, again)
+  const nextXid = await readNextXid(setup.connection)
+  const mark = await createBackupRestorePoint(setup, context, request.id, again)
   warnings.push(...mark.warnings)
-  await switchAndAwait(engine, on.connection, context)
+  await switchWalAndAwaitArchive(engine, setup.connection, context)
   context.onProgress({ phase: 'describe' })
   const secret = await storePassphrase(engine, sink)
-  const toMark = mark.restorePoint ? segmentsToMark(backup.walStop, mark.lsn, await engine.segmentBytes()) : []
-  const ownWal = await storeOwnWal(on, toMark, request, sink)
+  const toMark = mark.restorePoint ? listSegmentsToRestorePoint(backup.walStop, mark.lsn, await engine.segmentBytes()) : []
+  const bundledWal = await storeBundledWal(setup, toMark, request, sink)
   if (backup.pageErrors) warnings.push(`some pages of the database are damaged. To list them: pgbackrest info --set=${backup.label}`)
   return {
-    artifacts: [...secret, ...ownWal],
+    artifacts: [...secret, ...bundledWal],
     warnings,
-    omissions: await physicalOmissions(on.connection, context.signal),
-    reference: await referenceTo(on, backup),
+    omissions: await listPhysicalOmissions(setup.connection, context.signal),
+    reference: await buildBackupReference(setup, backup),
     consistency: {
       time: mark.time,
       lsn: mark.lsn,
@@ -60,17 +64,17 @@ export async function capturePhysical(
       ...(mark.restorePoint ? { restorePoint: mark.restorePoint } : {}),
     },
     sizeBytes: backup.sizeBytes,
-    storedBytes: ownWal.reduce((sum, { storedBytes }) => sum + storedBytes, backup.addedBytes),
+    storedBytes: bundledWal.reduce((sum, { storedBytes }) => sum + storedBytes, backup.addedBytes),
     fileCount: await engine.fileCount(backup.label),
     ...(mark.content ? { content: mark.content } : {}),
   }
 }
 
 /** Takes the backup for this recovery point, or reuses the backup of an earlier attempt, which is identified by its annotation. */
-async function takeOnce(
-  { engine }: Pick<Capturing, 'engine'>,
+async function takeOrReuseBackup(
+  { engine }: Pick<PhysicalBackupSetup, 'engine'>,
   context: DriverContext,
-  request: CaptureRequest,
+  request: BackupRequest,
   warnings: string[],
 ): Promise<{ backup: EngineBackup; again: boolean }> {
   if (request.attempt > 1) {
@@ -79,23 +83,28 @@ async function takeOnce(
         context.onProgress({ phase: 'wait for an earlier try' })
         return !(await engine.info()).busy
       },
-      { timeoutMs: EARLIER_TRY_MS, everyMs: 500, what: `the backup of stanza ${engine.stanza} that is running`, signal: context.signal },
+      {
+        timeoutMs: EARLIER_ATTEMPT_TIMEOUT_MS,
+        everyMs: 500,
+        what: `the backup of stanza ${engine.stanza} that is running`,
+        signal: context.signal,
+      },
     )
   }
   const { backups } = await engine.info()
-  const wanted = typeFor(request.kind)
+  const requestedType = toBackupType(request.kind)
   const found = backups.find((backup) => backup.pointId === request.id && !backup.givenUp)
-  const { type, warning } = found ? { type: found.type } : typeToTake(backups, wanted, request.known)
+  const { type, warning } = found ? { type: found.type } : selectBackupType(backups, requestedType, request.known)
   const taken =
     found ??
     (await engine.backup(type, { pointId: request.id, signal: context.signal, onProgress: (progress) => context.onProgress(progress) }))
   if (warning) warnings.push(warning)
-  else if (taken.type !== wanted)
-    warnings.push(`a ${taken.type} backup was taken instead of ${wanted}, because there was no full backup to build on`)
+  else if (taken.type !== requestedType)
+    warnings.push(`a ${taken.type} backup was taken instead of ${requestedType}, because there was no full backup to build on`)
   return { backup: taken, again: request.attempt > 1 || found !== undefined }
 }
 
-function typeFor(kind: CaptureRequest['kind']): BackupType {
+function toBackupType(kind: BackupRequest['kind']): BackupType {
   return kind === 'incremental' || kind === 'differential' ? kind : 'full'
 }
 
@@ -106,10 +115,10 @@ export async function storePassphrase(engine: PhysicalEngine, sink: ArtifactSink
   return [await sink.storeBytes({ part: 'passphrase', role: 'passphrase', required: true, bytes: Buffer.from(passphrase) })]
 }
 
-export async function referenceTo(
-  { engine, connection }: Pick<Capturing, 'engine' | 'connection'>,
+export async function buildBackupReference(
+  { engine, connection }: Pick<PhysicalBackupSetup, 'engine' | 'connection'>,
   backup: EngineBackup,
-): Promise<Reference> {
+): Promise<EngineBackupReference> {
   const repository = await engine.repository()
   const { user, dbname } = parseConnection(connection)
   return {

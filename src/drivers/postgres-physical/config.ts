@@ -1,11 +1,11 @@
 /** Configuration schema of the postgres-physical driver. */
 import { z } from 'zod'
-import { schedulesOf } from '../../config/schema/every-source.ts'
+import { buildSchedulesSchema } from '../../config/schema/every-source.ts'
 import { command, duration, name, taskHost } from '../../config/schema/values.ts'
-import { postgresSource } from '../postgres-common/config.ts'
+import { postgresSourceFields } from '../postgres-common/config.ts'
 
 /** Configuration fields shared by all drivers that back up a whole PostgreSQL cluster. */
-export const clusterPlace = {
+export const clusterConfigFields = {
   dataDir: z
     .string()
     .regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/postgresql/15/main')
@@ -27,14 +27,14 @@ export const clusterPlace = {
 /** Schema of a source with `driver: postgres-physical`. */
 export const physicalSource = z.strictObject({
   driver: z.literal('postgres-physical'),
-  ...postgresSource,
-  schedules: schedulesOf('full', 'incremental', 'differential', 'walSwitch'),
+  ...postgresSourceFields,
+  schedules: buildSchedulesSchema('full', 'incremental', 'differential', 'walSwitch'),
   host: taskHost,
   engine: z.enum(['pgbackrest']).default('pgbackrest'),
   stanza: name.describe('name of the pgBackRest stanza'),
   pgbackrestConfig: z.string().describe('pgBackRest configuration on that host'),
   pitrWindow: duration.default('7d').describe('how far back any moment can be recovered, like 7d; older WAL is deleted'),
-  ...clusterPlace,
+  ...clusterConfigFields,
 })
 /** Parsed configuration of a postgres-physical source. */
 export type PhysicalSourceConfig = z.infer<typeof physicalSource>

@@ -4,7 +4,7 @@
  * pgBackRest implements all of `PhysicalEngine`. The pg_basebackup driver implements only `RestoreEngine`. An engine expires backups only
  * on request.
  */
-import type { Archive } from '../../core/wal.ts'
+import type { WalArchiveListing } from '../../core/wal.ts'
 import type { Progress } from '../driver.ts'
 
 export type BackupType = 'full' | 'incremental' | 'differential'
@@ -50,7 +50,7 @@ export interface EngineInfo {
   backups: EngineBackup[]
 }
 
-export interface BackupOptions {
+export interface EngineBackupOptions {
   /** Stored as an annotation of the backup, so that a retry can find it. */
   pointId: string
   signal: AbortSignal
@@ -58,7 +58,7 @@ export interface BackupOptions {
 }
 
 /** Options of `RestoreEngine.restore`. */
-export interface EngineRestore {
+export interface EngineRestoreOptions {
   label: string
   /** Must be missing or empty. Belongs to the engine's operating system user. */
   dataDir: string
@@ -71,7 +71,7 @@ export interface EngineRestore {
 /** Location of the repository, without secrets. Together with the credentials, it lets another host read the repository. */
 export type EngineRepository = Readonly<Record<string, string>>
 
-export interface Verdict {
+export interface RepositoryCheckResult {
   ok: boolean
   problems: string[]
 }
@@ -87,7 +87,7 @@ export interface WalArchive {
   archiveGet(wal: string, to: string): Promise<boolean>
   hasWal(wal: string): Promise<boolean>
   /** Lists the archive of the given database system, by default the current system. */
-  archive(systemId?: string): Promise<Archive>
+  archive(systemId?: string): Promise<WalArchiveListing>
 }
 
 /** The operations that a restore needs, independent of the backup program and the storage location. */
@@ -97,7 +97,7 @@ export interface RestoreEngine extends WalArchive {
   /** Lists the links in `pg_tblspc` of this backup, which are the tablespaces outside the data directory. */
   tablespaces(label: string): Promise<string[]>
   /** Fills `dataDir` with the files of the backup. The caller writes the recovery settings. */
-  restore(options: EngineRestore): Promise<void>
+  restore(options: EngineRestoreOptions): Promise<void>
   /** Returns the `restore_command` for an instance in `dataDir`. The command contains no secrets. */
   restoreCommand(options: { dataDir: string; workDir: string }): string
   /** Delivers WAL to the `restore_command` while `use` runs. Implemented only if that command cannot read the archive by itself. */
@@ -105,7 +105,7 @@ export interface RestoreEngine extends WalArchive {
 }
 
 /** Runs `use` while the engine delivers WAL, if it needs to. The signal passed to `use` also aborts if the archive becomes unreadable. */
-export const withWal = <T>(
+export const withWalDelivery = <T>(
   engine: Pick<RestoreEngine, 'serveWal'>,
   options: { workDir: string; signal: AbortSignal },
   use: (signal: AbortSignal) => Promise<T>,
@@ -121,9 +121,9 @@ export interface PhysicalEngine extends RestoreEngine {
    * mode behind, and its partial files do not count as a backup.
    * @throws BUSY if another backup is running.
    */
-  backup(type: BackupType, options: BackupOptions): Promise<EngineBackup>
+  backup(type: BackupType, options: EngineBackupOptions): Promise<EngineBackup>
   /** Reads the whole repository and verifies its checksums. If `labels` is given, damage to other backups is not reported. */
-  verify(options: { signal: AbortSignal; labels?: readonly string[] }): Promise<Verdict>
+  verify(options: { signal: AbortSignal; labels?: readonly string[] }): Promise<RepositoryCheckResult>
   /**
    * Removes one backup. Does nothing if the backup does not exist.
    * @throws POINT_PROTECTED if another backup depends on it, or if it is the last full backup.

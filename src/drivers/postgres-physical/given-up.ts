@@ -9,43 +9,43 @@ import type { DriverContext } from '../driver.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
 
 /** How long to wait for the pgBackRest process of a killed attempt. Shorter than the timeout of the clean-up activity. */
-const BUSY_MS = 240_000
+const ENGINE_BUSY_TIMEOUT_MS = 240_000
 
 /**
  * Removes the backups taken for `id`, except those in `published`. A backup that cannot be removed yet, such as the last full backup, is
  * marked for later removal.
  */
-export async function discardCapture(
+export async function discardBackups(
   engine: PhysicalEngine,
   context: DriverContext,
   id: string,
   published: readonly string[],
 ): Promise<void> {
-  const idle = async () => {
+  const isIdle = async () => {
     context.onProgress({ phase: 'wait for the engine' })
     return !(await engine.info()).busy
   }
-  await until(idle, {
-    timeoutMs: BUSY_MS,
+  await until(isIdle, {
+    timeoutMs: ENGINE_BUSY_TIMEOUT_MS,
     everyMs: 500,
     what: `the backup of stanza ${engine.stanza} that is running`,
     signal: context.signal,
   })
   const { backups } = await engine.info()
-  const left = backups.filter((backup) => backup.pointId === id && !published.includes(backup.label))
-  for (const { label } of left) if (!(await expired(engine, label))) await engine.giveUp(label)
+  const orphans = backups.filter((backup) => backup.pointId === id && !published.includes(backup.label))
+  for (const { label } of orphans) if (!(await tryExpire(engine, label))) await engine.giveUp(label)
 }
 
 /** Removes the backups that were marked as orphaned. Returns a warning for each backup that still cannot be removed. */
-export async function removeGivenUp(engine: PhysicalEngine): Promise<string[]> {
+export async function removeOrphanBackups(engine: PhysicalEngine): Promise<string[]> {
   const warnings: string[] = []
   const { backups } = await engine.info()
   for (const { label } of backups.filter(({ givenUp }) => givenUp))
-    if (!(await expired(engine, label))) warnings.push(`the backup ${label} belongs to no recovery point, but pgBackRest still needs it`)
+    if (!(await tryExpire(engine, label))) warnings.push(`the backup ${label} belongs to no recovery point, but pgBackRest still needs it`)
   return warnings
 }
 
-async function expired(engine: PhysicalEngine, label: string): Promise<boolean> {
+async function tryExpire(engine: PhysicalEngine, label: string): Promise<boolean> {
   try {
     await engine.expire(label)
     return true
@@ -59,15 +59,15 @@ async function expired(engine: PhysicalEngine, label: string): Promise<boolean> 
  * Returns the backup type to request. Falls back to a full backup if the base has no recovery point, because nothing protects such a base
  * and the new recovery point would be lost with it.
  */
-export function typeToTake(
+export function selectBackupType(
   backups: readonly EngineBackup[],
-  wanted: BackupType,
+  requested: BackupType,
   known: readonly string[] | undefined,
 ): { type: BackupType; warning?: string } {
-  const base = backups.findLast(({ type }) => wanted === 'incremental' || type === 'full')
-  if (wanted === 'full' || !known || !base) return { type: wanted }
-  const strange = [...base.needs, base.label].find((label) => !known.includes(label))
-  if (strange === undefined) return { type: wanted }
-  const warning = `a full backup was taken instead of ${wanted}, which would depend on ${strange}, a backup without a recovery point of this source`
+  const base = backups.findLast(({ type }) => requested === 'incremental' || type === 'full')
+  if (requested === 'full' || !known || !base) return { type: requested }
+  const unreferenced = [...base.needs, base.label].find((label) => !known.includes(label))
+  if (unreferenced === undefined) return { type: requested }
+  const warning = `a full backup was taken instead of ${requested}, which would depend on ${unreferenced}, a backup without a recovery point of this source`
   return { type: 'full', warning }
 }

@@ -3,32 +3,40 @@ import type { Readable } from 'node:stream'
 import type { ArchiveExpiry } from '../../contract/results.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import type { PitrChoice, Windows } from '../../core/planning.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
-import type { ArchiveKeeping, ArtifactSource, DriverContext, Restored, RestoreTarget, DriverWiring, SourceDriver } from '../driver.ts'
+import type { PitrChoice, RecoveryWindows } from '../../core/planning.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type {
+  WalRetentionRequest,
+  ArtifactSource,
+  DriverContext,
+  RestoreOutput,
+  ReplayStopTarget,
+  DriverDependencies,
+  SourceDriver,
+} from '../driver.ts'
 import { parseConnection } from '../postgres-common/connect.ts'
 import { destroyInstance } from '../postgres-common/instance.ts'
-import { mark } from '../postgres-common/mark.ts'
-import { programsFor } from '../postgres-common/programs.ts'
-import { readyToDump } from '../postgres-logical/programs.ts'
-import { createAdoption } from './adopt.ts'
+import { markWalPosition } from '../postgres-common/mark.ts'
+import { findBinDir } from '../postgres-common/programs.ts'
+import { resolveDumpPrograms } from '../postgres-logical/programs.ts'
+import { createImporter } from './adopt.ts'
 import { expireArchive, findBases } from './archive-expiry.ts'
-import { archiveHealth, type ArchiveHealth } from './archive-health.ts'
-import { referenceOf } from './bases.ts'
-import { capturePhysical } from './capture.ts'
-import type { PhysicalEngine, Verdict } from './engine.ts'
-import { discardCapture } from './given-up.ts'
-import { createLive } from './live.ts'
-import { placeless, placeOf } from './live-place.ts'
-import { listReference } from './look.ts'
-import { removeLeftWal } from './own-wal.ts'
+import { fetchArchiveHealth, type ArchiveHealth } from './archive-health.ts'
+import { getBackupReference } from './bases.ts'
+import { takePhysicalBackup } from './capture.ts'
+import type { PhysicalEngine, RepositoryCheckResult } from './engine.ts'
+import { discardBackups } from './given-up.ts'
+import { createInPlaceRestore } from './live.ts'
+import { explainNoInPlaceRestore, describeLiveCluster } from './live-place.ts'
+import { checkBackupListed } from './look.ts'
+import { removeLeftoverWalDirs } from './own-wal.ts'
 import { createPgbackrest } from './pgbackrest.ts'
-import { configFromReference } from './pgbackrest-config.ts'
+import { writeRestoreConfig } from './pgbackrest-config.ts'
 import { preflightPhysical } from './preflight.ts'
-import { restorePhysical, type RestoreOptions, type Restoring } from './restore.ts'
-import { switchAndAwait } from './switch-wal.ts'
+import { restorePhysical, type PhysicalRestoreOptions, type PhysicalRestoreSetup } from './restore.ts'
+import { switchWalAndAwaitArchive } from './switch-wal.ts'
 import { verifyPhysical } from './verify.ts'
-import { planRecovery, recoverableWindow } from './window.ts'
+import { planRecovery, listRecoverableWindows } from './window.ts'
 
 export interface PhysicalOptions {
   /** Overrides the engine that is built from the source's configuration. */
@@ -41,7 +49,7 @@ export interface PhysicalOptions {
 }
 
 export interface PhysicalDriver extends SourceDriver {
-  restore(context: DriverContext, manifest: Manifest, source: ArtifactSource, options: RestoreOptions): Promise<Restored>
+  restore(context: DriverContext, manifest: Manifest, source: ArtifactSource, options: PhysicalRestoreOptions): Promise<RestoreOutput>
   /**
    * Removes the pgBackRest backup of a recovery point. Idempotent.
    * @throws POINT_PROTECTED if another backup depends on it.
@@ -54,39 +62,39 @@ export interface PhysicalDriver extends SourceDriver {
    * removes only WAL older than the oldest backup, so that every recovery point can still reach its restore point.
    */
   expireWal(keepFulls?: number): Promise<void>
-  expireArchive(keeping: ArchiveKeeping): Promise<ArchiveExpiry>
+  expireArchive(keeping: WalRetentionRequest): Promise<ArchiveExpiry>
   switchWal(context?: DriverContext): Promise<string>
-  window(): Promise<Windows>
+  window(): Promise<RecoveryWindows>
   /** Selects the base backup and timeline for a target. `pointId` is set if Holdfast took that backup. Read-only. */
-  plan(target: RestoreTarget, manifests?: readonly Manifest[]): Promise<PitrChoice & { pointId?: string }>
+  plan(target: ReplayStopTarget, manifests?: readonly Manifest[]): Promise<PitrChoice & { pointId?: string }>
   archiveHealth(): Promise<ArchiveHealth>
-  listReference(manifest: Manifest): Promise<Assertion[]>
+  listReference(manifest: Manifest): Promise<VerificationCheck[]>
   /** Reads the whole pgBackRest repository and verifies its checksums. Implements the verification depth `read`. */
-  verifyRepository(context: DriverContext, manifest?: Manifest): Promise<Verdict>
+  verifyRepository(context: DriverContext, manifest?: Manifest): Promise<RepositoryCheckResult>
 }
 
-const QUIET: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
+const NO_PROGRESS_CONTEXT: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
 
-export const createDriver = async (config: PhysicalSourceConfig, wiring: DriverWiring): Promise<SourceDriver> =>
+export const createDriver = async (config: PhysicalSourceConfig, wiring: DriverDependencies): Promise<SourceDriver> =>
   createPostgresPhysical(config, await wiring.connection())
 
 export function createPostgresPhysical(config: PhysicalSourceConfig, connection: string, options: PhysicalOptions = {}): PhysicalDriver {
   const { binDir, osUser, stanza, barrier, scratchDir } = config
   const engine = options.engine ?? createPgbackrest({ configFile: config.pgbackrestConfig, stanza, osUser })
 
-  const capturing = { engine, connection, barrier, scratchDir, osUser }
+  const backupSetup = { engine, connection, barrier, scratchDir, osUser }
 
   /** A restored instance starts only with the major version that wrote its files. */
-  const programsOf = async ({ versions }: Manifest) => binDir ?? programsFor({ version: versions['postgresql'], server: true })
+  const resolveBinDir = async ({ versions }: Manifest) => binDir ?? findBinDir({ version: versions['postgresql'], server: true })
 
   /** Returns the configured engine or, with `fromManifest`, an engine configured from the recovery point. */
   async function engineFor(manifest: Manifest, source: ArtifactSource, workDir: string): Promise<PhysicalEngine> {
     if (!options.fromManifest) return engine
-    const reference = referenceOf(manifest)
+    const reference = getBackupReference(manifest)
     const artifact = manifest.artifacts.find(({ role }) => role === 'passphrase')
-    const passphrase = artifact ? await textOf(await source.read(artifact)) : undefined
+    const passphrase = artifact ? await readText(await source.read(artifact)) : undefined
     const { settings } = options.fromManifest
-    const configFile = await configFromReference({
+    const configFile = await writeRestoreConfig({
       reference,
       dir: workDir,
       osUser,
@@ -96,13 +104,13 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     return createPgbackrest({ configFile, stanza: reference.stanza, osUser })
   }
 
-  async function restoring(manifest: Manifest, source: ArtifactSource): Promise<Restoring> {
+  async function prepareRestore(manifest: Manifest, source: ArtifactSource): Promise<PhysicalRestoreSetup> {
     const { user, dbname } = parseConnection(connection)
-    const reference = referenceOf(manifest)
+    const reference = getBackupReference(manifest)
     const role = user ?? String(reference.role ?? 'postgres')
     const database = dbname ?? String(reference.database ?? role)
     const engineOf = (workDir: string) => engineFor(manifest, source, workDir)
-    return { engine: engineOf, artifacts: source, binDir: await programsOf(manifest), osUser, role, database }
+    return { engine: engineOf, artifacts: source, binDir: await resolveBinDir(manifest), osUser, role, database }
   }
 
   async function expireWal(keepFulls?: number): Promise<void> {
@@ -118,28 +126,29 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     await engine.expireWal(kept)
   }
 
-  const live = createLive({
-    place: placeOf(config, config.host, connection),
+  const live = createInPlaceRestore({
+    place: describeLiveCluster(config, config.host, connection),
     engine,
-    restoring,
+    restoring: prepareRestore,
     assertions: config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql })),
   })
-  const why = placeless(config)
+  const inPlaceHint = explainNoInPlaceRestore(config)
 
   return {
     kind: 'postgres-physical',
     capabilities: { pointInTime: true, incremental: true, hostBound: true, parts: false, choices: ['to'] },
-    mark: (_, label) => mark(connection, label),
+    mark: (_, label) => markWalPosition(connection, label),
     preflight: ({ signal }) => preflightPhysical(config, connection, engine, signal),
     async capture(context, request, sink) {
-      const { binDir: programs } = await readyToDump({ binDir }, connection)
-      return capturePhysical({ ...capturing, binDir: programs }, context, request, sink)
+      const { binDir: programs } = await resolveDumpPrograms({ binDir }, connection)
+      return takePhysicalBackup({ ...backupSetup, binDir: programs }, context, request, sink)
     },
-    adoption: createAdoption(capturing),
-    restore: async (context, manifest, source, options) => restorePhysical(await restoring(manifest, source), context, manifest, options),
-    ...(why === undefined ? { live } : { notLive: why }),
+    adoption: createImporter(backupSetup),
+    restore: async (context, manifest, source, options) =>
+      restorePhysical(await prepareRestore(manifest, source), context, manifest, options),
+    ...(inPlaceHint === undefined ? { live } : { notLive: inPlaceHint }),
     async verify(context, manifest, target, verifying) {
-      return verifyPhysical({ binDir: await programsOf(manifest), osUser }, context, manifest, target, verifying)
+      return verifyPhysical({ binDir: await resolveBinDir(manifest), osUser }, context, manifest, target, verifying)
     },
     destroy: ({ dir }) => destroyInstance(dir),
     async expirePoint(label) {
@@ -148,25 +157,25 @@ export function createPostgresPhysical(config: PhysicalSourceConfig, connection:
     },
     dependentsOf: (label) => engine.dependentsOf(label),
     async discardCapture(context, id, published) {
-      await removeLeftWal({ engine, scratchDir }, id)
-      await discardCapture(engine, context, id, published)
+      await removeLeftoverWalDirs({ engine, scratchDir }, id)
+      await discardBackups(engine, context, id, published)
     },
     expireWal,
     expireArchive: (keeping) => expireArchive(engine, keeping),
     findBases: (keeping) => findBases(engine, keeping),
-    switchWal: (context = QUIET) => switchAndAwait(engine, connection, context),
-    window: () => recoverableWindow(engine),
+    switchWal: (context = NO_PROGRESS_CONTEXT) => switchWalAndAwaitArchive(engine, connection, context),
+    window: () => listRecoverableWindows(engine),
     plan: (target, manifests) => planRecovery(engine, target, manifests),
-    archiveHealth: () => archiveHealth(connection),
-    listReference: (manifest) => listReference(engine, manifest),
+    archiveHealth: () => fetchArchiveHealth(connection),
+    listReference: (manifest) => checkBackupListed(engine, manifest),
     verifyRepository({ signal }, manifest) {
-      const reference = manifest && referenceOf(manifest)
+      const reference = manifest && getBackupReference(manifest)
       return engine.verify({ signal, ...(reference && { labels: [reference.label, ...reference.needs] }) })
     },
   }
 }
 
-async function textOf(stream: Readable): Promise<string> {
+async function readText(stream: Readable): Promise<string> {
   const chunks: Buffer[] = []
   for await (const chunk of stream) chunks.push(Buffer.from(chunk as Buffer))
   return Buffer.concat(chunks).toString('utf8')

@@ -6,9 +6,9 @@
 import { copyFile, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { run } from '../../process/run.ts'
-import { giveTo, postgresUser } from '../postgres-common/folder.ts'
+import { changeOwner, resolvePostgresUser } from '../postgres-common/folder.ts'
 import { GUARD } from './wal-guard.mjs'
 
 /**
@@ -16,22 +16,25 @@ import { GUARD } from './wal-guard.mjs'
  * PostgreSQL treats ordinary failures as the end of the archive. With `elsewhere`, the guard is skipped if Node.js is missing, as it may be
  * in the server's own container.
  */
-export type Guard = (restoreCommand: string, options?: { elsewhere: boolean }) => string
+export type RestoreCommandGuard = (restoreCommand: string, options?: { elsewhere: boolean }) => string
 
 /**
  * Installs the guard in `workDir` and returns the wrapper for `restore_command`. Also runs the guard on the segments already in `pg_wal`,
  * which PostgreSQL reads without calling `restore_command`.
  */
-export async function installGuard({ dataDir, workDir }: { dataDir: string; workDir: string }, osUser?: string): Promise<Guard> {
-  const user = postgresUser(osUser)
+export async function installGuard(
+  { dataDir, workDir }: { dataDir: string; workDir: string },
+  osUser?: string,
+): Promise<RestoreCommandGuard> {
+  const user = resolvePostgresUser(osUser)
   const program = join(workDir, GUARD)
   await copyFile(fileURLToPath(new URL('./wal-guard.mjs', import.meta.url)), program)
-  if (user) await giveTo(user, program)
-  const node = await reachableNode(workDir, user)
+  if (user) await changeOwner(user, program)
+  const node = await ensureExecutableNode(workDir, user)
   const folder = join(dataDir, 'pg_wal')
-  const brought = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).map((name) => join(folder, name))
-  await run({ program: node, args: [program, ...brought], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
-  const [interpreter, script] = [node, program].map((word) => shellWord(word).replaceAll('%', '%%'))
+  const existingSegments = (await readdir(folder)).filter((name) => /^[0-9A-F]{24}$/.test(name)).map((name) => join(folder, name))
+  await run({ program: node, args: [program, ...existingSegments], env: { NODE_OPTIONS: '' }, user, cwd: '/' })
+  const [interpreter, script] = [node, program].map((word) => quoteShellArg(word).replaceAll('%', '%%'))
   return (restoreCommand, { elsewhere } = { elsewhere: false }) =>
     `(${restoreCommand}) && { ${elsewhere ? `[ ! -x ${interpreter} ] || ` : ''}NODE_OPTIONS= ${interpreter} ${script} "%p" || exit 255; }`
 }
@@ -39,11 +42,11 @@ export async function installGuard({ dataDir, workDir }: { dataDir: string; work
 /**
  * Returns a Node.js binary that `user` can execute. Copies the binary if necessary, because it may be installed in root's home directory.
  */
-async function reachableNode(workDir: string, user: string | undefined): Promise<string> {
+async function ensureExecutableNode(workDir: string, user: string | undefined): Promise<string> {
   const { exitCode } = await run({ program: 'test', args: ['-x', process.execPath], user, cwd: '/' }, { accept: [0, 1] })
   if (exitCode === 0) return process.execPath
   const copy = join(workDir, 'node')
   await copyFile(process.execPath, copy)
-  if (user) await giveTo(user, copy)
+  if (user) await changeOwner(user, copy)
   return copy
 }

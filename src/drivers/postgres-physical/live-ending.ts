@@ -1,21 +1,21 @@
 /** Decides where the recovery of a restore in place ends, and writes the server configuration for that recovery. */
 import { HoldfastError } from '../../core/errors.ts'
-import { describeTarget, onWay } from '../../core/planning.ts'
+import { describeTarget, isInTimelineHistory } from '../../core/planning.ts'
 import type { Manifest } from '../../core/records.ts'
-import { branchesOf, newestSegment } from '../../core/wal.ts'
-import type { RestoreTarget } from '../driver.ts'
-import { baseOf } from './bases.ts'
+import { listBranchTimelines, newestSegment } from '../../core/wal.ts'
+import type { ReplayStopTarget } from '../driver.ts'
+import { pitrBaseFromManifest } from './bases.ts'
 import type { WalArchive } from './engine.ts'
-import type { Stop, TargetTimeline } from './quarantine.ts'
-import { planStop, targetTimeline } from './restore.ts'
+import type { RecoveryStop, TargetTimeline } from './quarantine.ts'
+import { planReplay, targetTimeline } from './restore.ts'
 
-export interface Ending {
+export interface InPlaceRecoveryTarget {
   /** Description of the target for the restore report. */
   said: string
   /** Where the staged instance stops. By default it stops at the restore point, where its contents can be compared with the manifest. */
-  aside?: RestoreTarget
+  aside?: ReplayStopTarget
   /** Where recovery continues to after the staged directory has replaced the data directory. */
-  live?: { stop: Stop; timeline: number; target: TargetTimeline }
+  live?: { stop: RecoveryStop; timeline: number; target: TargetTimeline }
   /** The last segment that has to be replayed. */
   newest?: string
   segmentBytes: number
@@ -26,15 +26,19 @@ export interface Ending {
  * @throws TARGET_OUT_OF_RANGE if the backup and the archive cannot reach the target.
  * @throws TARGET_AMBIGUOUS if no single timeline can be chosen.
  */
-export async function endingOf(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: RestoreTarget | undefined): Promise<Ending> {
+export async function planInPlaceRecovery(
+  engine: Pick<WalArchive, 'archive'>,
+  manifest: Manifest,
+  to: ReplayStopTarget | undefined,
+): Promise<InPlaceRecoveryTarget> {
   if (!to?.latest) {
-    const aside = to && { ...to, timeline: to.timeline ?? (await timelineTo(engine, manifest, to)) }
-    const { archive } = await planStop(engine, manifest, aside)
-    const said = aside ? describeTarget(aside) : `the end of ${manifest.id}, without later writes`
-    return { said, ...(aside && { aside }), segmentBytes: archive.segmentBytes }
+    const stagingTarget = to && { ...to, timeline: to.timeline ?? (await selectTimeline(engine, manifest, to)) }
+    const { archive } = await planReplay(engine, manifest, stagingTarget)
+    const description = stagingTarget ? describeTarget(stagingTarget) : `the end of ${manifest.id}, without later writes`
+    return { said: description, ...(stagingTarget && { aside: stagingTarget }), segmentBytes: archive.segmentBytes }
   }
-  const latest = { latest: true, timeline: await newestTimeline(engine, manifest) }
-  const { timeline, archive } = await planStop(engine, manifest, latest)
+  const latest = { latest: true, timeline: await findNewestTimeline(engine, manifest) }
+  const { timeline, archive } = await planReplay(engine, manifest, latest)
   const newest = newestSegment(archive, timeline)
   return {
     said: `the end of the archive on timeline ${timeline}${newest === undefined ? '' : `, ${newest}`}`,
@@ -45,20 +49,20 @@ export async function endingOf(engine: Pick<WalArchive, 'archive'>, manifest: Ma
 }
 
 /** Returns the timeline for a target. If several timelines qualify, picks the newest, because the cluster actually followed it. */
-async function timelineTo(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: RestoreTarget): Promise<number> {
-  return planStop(engine, manifest, to).then(
+async function selectTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest, to: ReplayStopTarget): Promise<number> {
+  return planReplay(engine, manifest, to).then(
     ({ timeline }) => timeline,
     (error: unknown) => {
-      if (error instanceof HoldfastError && error.code === 'TARGET_AMBIGUOUS') return newestTimeline(engine, manifest)
+      if (error instanceof HoldfastError && error.code === 'TARGET_AMBIGUOUS') return findNewestTimeline(engine, manifest)
       throw error
     },
   )
 }
 
 /** Returns the newest timeline that branched off after the restore point, or the timeline of the backup if there is none. */
-async function newestTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest): Promise<number> {
+async function findNewestTimeline(engine: Pick<WalArchive, 'archive'>, manifest: Manifest): Promise<number> {
   const archive = await engine.archive(manifest.consistency.systemId)
-  const base = baseOf(manifest)
+  const base = pitrBaseFromManifest(manifest)
   const marked = { ...base, lsnStop: manifest.consistency.lsn ?? base.lsnStop }
-  return Math.max(base.timeline, ...branchesOf(archive).filter((timeline) => onWay(marked, timeline, archive)))
+  return Math.max(base.timeline, ...listBranchTimelines(archive).filter((timeline) => isInTimelineHistory(marked, timeline, archive)))
 }

@@ -6,12 +6,12 @@ import { lstat, readdir, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { processesIn } from '../../process/in-folder.ts'
-import { programsFor, versionOfFiles } from '../postgres-common/programs.ts'
+import { findBinDir, readDataDirVersion } from '../postgres-common/programs.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import { type ControlData, readControlData } from './controldata.ts'
-import { begun } from './live-note.ts'
+import { type ControlFileFields, readControlData } from './controldata.ts'
+import { readSwapJournal } from './live-note.ts'
 
-export interface LivePlace {
+export interface LiveCluster {
   host: string
   dataDir: string
   service?: { stop: readonly string[]; start: readonly string[] } | undefined
@@ -21,19 +21,23 @@ export interface LivePlace {
 }
 
 /** Returns a hint on what to configure if the source cannot be restored in place, and undefined if it can. */
-export function placeless({ dataDir, stanza }: PhysicalSourceConfig): string | undefined {
+export function explainNoInPlaceRestore({ dataDir, stanza }: PhysicalSourceConfig): string | undefined {
   if (dataDir !== undefined) return undefined
   return `restore to a new instance; or set dataDir of the source of ${stanza}, and service.stop and service.start, like [systemctl, stop, postgresql@15-main]`
 }
 
-type Configured = Pick<PhysicalSourceConfig, 'dataDir' | 'service' | 'binDir' | 'osUser'>
+type LiveClusterConfig = Pick<PhysicalSourceConfig, 'dataDir' | 'service' | 'binDir' | 'osUser'>
 
 /** Builds the description of the cluster to replace from a source's configuration. */
-export function placeOf({ dataDir, service, binDir, osUser }: Configured, host: string, connection: string): LivePlace {
+export function describeLiveCluster(
+  { dataDir, service, binDir, osUser }: LiveClusterConfig,
+  host: string,
+  connection: string,
+): LiveCluster {
   return { host, dataDir: dataDir ?? '', service, binDir, osUser, connection }
 }
 
-export interface Found {
+export interface DataDirectoryState {
   /** Undefined if the directory is missing or empty. */
   systemId?: string
   standby: boolean
@@ -43,74 +47,74 @@ export interface Found {
  * Identifies the cluster in the data directory.
  * @throws SOURCE_UNFIT if the path is a link or a mount point, is fenced, or holds files that are not a cluster.
  */
-export async function lookAt(place: LivePlace): Promise<Found> {
-  const { dataDir } = place
-  const found = await statOf(dataDir)
+export async function inspectDataDirectory(cluster: LiveCluster): Promise<DataDirectoryState> {
+  const { dataDir } = cluster
+  const found = await lstatIfExists(dataDir)
   if (!found) return { standby: false }
-  if (!found.isDirectory()) throw unfit(dataDir, `${dataDir} is not a folder`, 'set dataDir to the folder itself, not to a link')
+  if (!found.isDirectory()) throw sourceUnfitError(dataDir, `${dataDir} is not a folder`, 'set dataDir to the folder itself, not to a link')
   if (found.dev !== (await stat(dirname(dataDir))).dev)
-    throw unfit(dataDir, `${dataDir} is a mount point, and cannot be replaced`, 'set dataDir to a folder below it')
+    throw sourceUnfitError(dataDir, `${dataDir} is a mount point, and cannot be replaced`, 'set dataDir to a folder below it')
   const names = await readdir(dataDir)
   if (names.length === 0) return { standby: false }
-  if (await statOf(`${dataDir}/global/pg_control.fenced`))
-    throw unfit(
+  if (await lstatIfExists(`${dataDir}/global/pg_control.fenced`))
+    throw sourceUnfitError(
       dataDir,
       `${dataDir} was fenced by a failover`,
       'if nobody needs its data: unmask its service, move the folder away, and start the restore again',
     )
-  if (!(await statOf(`${dataDir}/global/pg_control`)))
-    throw unfit(dataDir, `${dataDir} has files, but is not a PostgreSQL cluster`, 'check these files, and move them away')
-  const control = await controlOf(place)
+  if (!(await lstatIfExists(`${dataDir}/global/pg_control`)))
+    throw sourceUnfitError(dataDir, `${dataDir} has files, but is not a PostgreSQL cluster`, 'check these files, and move them away')
+  const control = await readLiveControlData(cluster)
   return { systemId: control['Database system identifier'] ?? 'unknown', standby: names.includes('standby.signal') }
 }
 
 /** Reads the control file with the pg_controldata version that matches the data directory. */
-export async function controlOf({ dataDir, binDir, osUser }: LivePlace): Promise<ControlData> {
-  const programs = binDir ?? (await programsFor({ version: await versionOfFiles(dataDir), server: true }))
+export async function readLiveControlData({ dataDir, binDir, osUser }: LiveCluster): Promise<ControlFileFields> {
+  const programs = binDir ?? (await findBinDir({ version: await readDataDirVersion(dataDir), server: true }))
   return readControlData({ dataDir, binDir: programs, osUser })
 }
 
 /** Returns `<host>:<dataDir>:<system identifier>`, which identifies the cluster whether or not it is running. */
-export async function fingerprintOf(place: LivePlace): Promise<string> {
-  const systemId = (await lookAt(place)).systemId ?? (await setAside(place))
-  return `${place.host}:${place.dataDir}:${systemId ?? 'absent'}`
+export async function readClusterFingerprint(cluster: LiveCluster): Promise<string> {
+  const systemId = (await inspectDataDirectory(cluster)).systemId ?? (await readRenamedSystemId(cluster))
+  return `${cluster.host}:${cluster.dataDir}:${systemId ?? 'absent'}`
 }
 
 /**
  * Returns the system identifier of the old cluster if a restore was killed between its two renames. The confirmation still refers to that
  * cluster.
  */
-async function setAside(place: LivePlace): Promise<string | undefined> {
-  const under = await begun(place.dataDir)
-  return under && (await lookAt({ ...place, dataDir: under.kept })).systemId
+async function readRenamedSystemId(cluster: LiveCluster): Promise<string | undefined> {
+  const journal = await readSwapJournal(cluster.dataDir)
+  return journal && (await inspectDataDirectory({ ...cluster, dataDir: journal.kept })).systemId
 }
 
-export async function isRunning({ dataDir }: Pick<LivePlace, 'dataDir'>): Promise<boolean> {
+export async function isRunning({ dataDir }: Pick<LiveCluster, 'dataDir'>): Promise<boolean> {
   return (await processesIn(dataDir)).length > 0
 }
 
 /** Throws SOURCE_LOCKED if any process uses the data directory. */
-export async function requireStopped(place: LivePlace): Promise<void> {
-  const [first] = await processesIn(place.dataDir)
+export async function requireStopped(cluster: LiveCluster): Promise<void> {
+  const [first] = await processesIn(cluster.dataDir)
   if (!first) return
-  throw new HoldfastError('SOURCE_LOCKED', `Cannot replace ${place.dataDir}: ${first.name} (pid ${first.pid}) uses it`, {
-    object: place.dataDir,
+  throw new HoldfastError('SOURCE_LOCKED', `Cannot replace ${cluster.dataDir}: ${first.name} (pid ${first.pid}) uses it`, {
+    object: cluster.dataDir,
     retryable: false,
     next: 'stop the server, then start the restore with --no-safety-backup; or set service.stop and service.start of the source',
   })
 }
 
-export async function statOf(path: string) {
+export async function lstatIfExists(path: string) {
   return lstat(path).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return undefined
     throw error
   })
 }
 
-export async function isThere(path: string): Promise<boolean> {
-  return (await statOf(path)) !== undefined && (await readdir(path)).length > 0
+export async function isNonEmptyDirectory(path: string): Promise<boolean> {
+  return (await lstatIfExists(path)) !== undefined && (await readdir(path)).length > 0
 }
 
-function unfit(object: string, message: string, next: string): HoldfastError {
+function sourceUnfitError(object: string, message: string, next: string): HoldfastError {
   return new HoldfastError('SOURCE_UNFIT', message, { object, next })
 }

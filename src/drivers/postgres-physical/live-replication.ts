@@ -6,7 +6,7 @@ import { withClient } from '../postgres-common/connect.ts'
  * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of the replaced cluster,
  * which may be stopped or damaged. Subscriptions can be listed only if the server is running.
  */
-export async function replicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
+export async function describeReplicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
   const slots = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
   const subscriptions = await withClient(connection, { timeoutMs: 5_000 }, async (client) => {
     const { rows } = await client.query<{ name: string }>(

@@ -3,20 +3,20 @@ import { join } from 'node:path'
 import { run } from '../../process/run.ts'
 import { renameDurably, writeSynced } from '../../storage/durable.ts'
 import { syncFileSystem } from '../common/sync-file-system.ts'
-import { giveTo, postgresUser } from '../postgres-common/folder.ts'
-import { statOf } from './live-place.ts'
-import { recoverySettings, type Stop, type TargetTimeline } from './quarantine.ts'
-import { ownFirst, RESTORED_SETTINGS } from './restore.ts'
+import { changeOwner, resolvePostgresUser } from '../postgres-common/folder.ts'
+import { lstatIfExists } from './live-place.ts'
+import { recoverySettings, type RecoveryStop, type TargetTimeline } from './quarantine.ts'
+import { bundledWalCommandPrefix, RESTORED_SETTINGS } from './restore.ts'
 
-const AUTO = 'postgresql.auto.conf'
+const AUTO_CONF = 'postgresql.auto.conf'
 /** Files that are taken from the replaced data directory if they exist, to preserve ports, addresses and access rules. */
-const KEPT = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
-const OF_THE_COPY = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
-const BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
-const END = '# end of recovery by Holdfast'
+const PRESERVED_CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf', 'pg_ident.conf']
+const STAGING_CONFIG_FILES = ['holdfast.conf', 'holdfast_hba.conf', 'holdfast_ident.conf', 'holdfast.preload']
+const RECOVERY_BLOCK_BEGIN = '# recovery by Holdfast; these lines are removed when the server accepts writes'
+const RECOVERY_BLOCK_END = '# end of recovery by Holdfast'
 
-export interface Recovery {
-  stop: Stop
+export interface InPlaceRecoverySettings {
+  stop: RecoveryStop
   timeline: TargetTimeline
   restoreCommand: string
 }
@@ -25,38 +25,43 @@ export interface Recovery {
  * Copies the configuration of the data directory `live` into the staged cluster in `<dir>/data`, adds the recovery settings and syncs to
  * disk.
  */
-export async function settle(dir: string, live: string, recovery: Recovery, osUser: string | undefined): Promise<void> {
+export async function configureStagedCluster(
+  dir: string,
+  live: string,
+  recovery: InPlaceRecoverySettings,
+  osUser: string | undefined,
+): Promise<void> {
   const data = join(dir, 'data')
-  for (const name of OF_THE_COPY) await rm(join(data, name), { force: true })
-  for (const name of KEPT)
-    if (await statOf(join(live, name)))
+  for (const name of STAGING_CONFIG_FILES) await rm(join(data, name), { force: true })
+  for (const name of PRESERVED_CONFIG_FILES)
+    if (await lstatIfExists(join(live, name)))
       await run({ program: 'cp', args: ['--archive', '--dereference', '--', join(live, name), join(data, name)] })
-  const before = (await statOf(join(live, AUTO))) ? join(live, AUTO) : join(dir, RESTORED_SETTINGS)
-  await write(data, `${withoutRecovery(await readFile(before, 'utf8'))}${blockOf(recovery)}`, osUser)
+  const before = (await lstatIfExists(join(live, AUTO_CONF))) ? join(live, AUTO_CONF) : join(dir, RESTORED_SETTINGS)
+  await replaceAutoConf(data, `${stripRecoverySettings(await readFile(before, 'utf8'))}${formatRecoveryBlock(recovery)}`, osUser)
   // The staged instance ran with `fsync = off`.
   await syncFileSystem(data)
 }
 
 /** Removes the recovery settings from postgresql.auto.conf after recovery has finished. */
-export async function forgetRecovery(dataDir: string, osUser: string | undefined): Promise<void> {
-  const text = await readFile(join(dataDir, AUTO), 'utf8')
-  if (text.includes(BEGIN)) await write(dataDir, withoutRecovery(text), osUser)
+export async function removeRecoverySettings(dataDir: string, osUser: string | undefined): Promise<void> {
+  const text = await readFile(join(dataDir, AUTO_CONF), 'utf8')
+  if (text.includes(RECOVERY_BLOCK_BEGIN)) await replaceAutoConf(dataDir, stripRecoverySettings(text), osUser)
 }
 
-async function write(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
-  const file = join(dataDir, AUTO)
+async function replaceAutoConf(dataDir: string, text: string, osUser: string | undefined): Promise<void> {
+  const file = join(dataDir, AUTO_CONF)
   // The file gets its owner before its name, so that PostgreSQL can read it after a crash at any step.
   const staged = `${file}.new`
   await rm(staged, { force: true })
   await writeSynced(staged, text, 0o600, 'wx')
-  const user = postgresUser(osUser)
-  if (user) await giveTo(user, staged)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, staged)
   await renameDurably(staged, file)
 }
 
 /** Strips Holdfast's recovery block, the recovery settings added by pgBackRest, and any leftover `recovery_target*` lines. */
-export function withoutRecovery(text: string): string {
-  const own = new RegExp(`${BEGIN}\n[\\s\\S]*?${END}\n`, 'g')
+export function stripRecoverySettings(text: string): string {
+  const own = new RegExp(`${RECOVERY_BLOCK_BEGIN}\n[\\s\\S]*?${RECOVERY_BLOCK_END}\n`, 'g')
   const lines = text
     .replace(own, '')
     .replace(/^# Recovery settings generated by pgBackRest[\s\S]*/m, '')
@@ -64,7 +69,7 @@ export function withoutRecovery(text: string): string {
   return lines.filter((line) => !/^\s*recovery_target/.test(line)).join('\n')
 }
 
-function blockOf({ stop, timeline, restoreCommand }: Recovery): string {
+function formatRecoveryBlock({ stop, timeline, restoreCommand }: InPlaceRecoverySettings): string {
   const settings = {
     ...recoverySettings(stop, timeline),
     recovery_target_action: 'promote',
@@ -76,13 +81,13 @@ function blockOf({ stop, timeline, restoreCommand }: Recovery): string {
     archive_cleanup_command: '',
   }
   const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
-  return `${BEGIN}\n${lines.join('')}${END}\n`
+  return `${RECOVERY_BLOCK_BEGIN}\n${lines.join('')}${RECOVERY_BLOCK_END}\n`
 }
 
 /**
  * Builds a `restore_command` in which only exit code 1 (segment not found) ends replay. Every other failure exits with 255 and stops the
  * server. PostgreSQL would otherwise treat the failure as the end of the archive and promote without the remaining WAL.
  */
-export function guarded(fromArchive: string, ownWal: string | undefined): string {
-  return `${ownFirst(ownWal)}${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`
+export function buildStrictRestoreCommand(fromArchive: string, bundledWalDir: string | undefined): string {
+  return `${bundledWalCommandPrefix(bundledWalDir)}${fromArchive}; s=$?; [ $s -le 1 ] || exit 255; exit $s`
 }

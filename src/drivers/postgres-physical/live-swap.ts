@@ -11,11 +11,11 @@ import { processesIn } from '../../process/in-folder.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { unlinkShortPath } from '../common/short-path.ts'
 import type { DriverContext } from '../driver.ts'
-import { begin, begun, forget, type Under } from './live-note.ts'
-import { isThere, type LivePlace, statOf } from './live-place.ts'
-import { call, recovered, type Started, startServer, stopServer } from './live-start.ts'
+import { writeSwapJournal, readSwapJournal, removeSwapJournal, type SwapJournal } from './live-note.ts'
+import { isNonEmptyDirectory, type LiveCluster, lstatIfExists } from './live-place.ts'
+import { runServiceCommand, hasFinishedRecovery, type ServerStartResult, startServer, stopServer } from './live-start.ts'
 
-export interface Exchange {
+export interface DirectorySwapRequest {
   /** `<directory>/<inode>` of the staged cluster, as returned by `stageRestore`. No other directory is accepted. */
   made: string
   /** Throws if the cluster differs from the confirmed fingerprint. */
@@ -24,35 +24,44 @@ export interface Exchange {
   stillWanted?(): Promise<void>
 }
 
-export interface Exchanged {
+export interface DirectorySwapResult {
   kept?: string
   /** Missing if the source has no `service`. The operator starts the server then. */
-  started?: Started
+  started?: ServerStartResult
 }
 
 /** Stops the server, swaps the directories and starts the server. If an earlier attempt already swapped them, only starts the server. */
-export async function exchange(place: LivePlace, manifest: Manifest, wanted: Exchange, context: DriverContext): Promise<Exchanged> {
-  const { dataDir } = place
-  const [folder = '', inode] = wanted.made.split('/')
-  const aside = join(dirname(dataDir), folder)
-  const copy = join(aside, 'data')
-  const under = await begun(dataDir)
-  if (!(await isCopy(dataDir, inode))) {
-    const kept = await prepared(place, manifest, wanted, under)
-    if (!(await isCopy(copy, inode)))
-      throw new HoldfastError('NOT_FOUND', `Cannot put the restored cluster in place: ${copy} is missing, or belongs to another attempt`, {
-        object: copy,
-        next: 'start the restore again',
-      })
+export async function swapDataDirectory(
+  cluster: LiveCluster,
+  manifest: Manifest,
+  request: DirectorySwapRequest,
+  context: DriverContext,
+): Promise<DirectorySwapResult> {
+  const { dataDir } = cluster
+  const [folder = '', inode] = request.made.split('/')
+  const stagingDir = join(dirname(dataDir), folder)
+  const stagedDataDir = join(stagingDir, 'data')
+  const journal = await readSwapJournal(dataDir)
+  if (!(await hasInode(dataDir, inode))) {
+    const kept = await prepareSwap(cluster, manifest, request, journal)
+    if (!(await hasInode(stagedDataDir, inode)))
+      throw new HoldfastError(
+        'NOT_FOUND',
+        `Cannot put the restored cluster in place: ${stagedDataDir} is missing, or belongs to another attempt`,
+        {
+          object: stagedDataDir,
+          next: 'start the restore again',
+        },
+      )
     context.onProgress({ phase: 'stop the server' })
-    await wanted.stillWanted?.()
-    await stopServer(place, context.signal)
+    await request.stillWanted?.()
+    await stopServer(cluster, context.signal)
     // Check again, because another attempt may have done the swap while this attempt was suspended.
-    if (!(await isCopy(dataDir, inode))) await replaced(dataDir, copy, kept)
+    if (!(await hasInode(dataDir, inode))) await renameIntoPlace(dataDir, stagedDataDir, kept)
   }
-  const kept = (await begun(dataDir))?.kept ?? (await keptOf(dataDir, manifest))
-  const started = place.service ? await startServer(place, manifest.consistency.systemId, context) : undefined
-  return { ...((await statOf(kept)) && { kept }), ...(started && { started }) }
+  const kept = (await readSwapJournal(dataDir))?.kept ?? (await findLatestOldClusterPath(dataDir, manifest))
+  const started = cluster.service ? await startServer(cluster, manifest.consistency.systemId, context) : undefined
+  return { ...((await lstatIfExists(kept)) && { kept }), ...(started && { started }) }
 }
 
 /**
@@ -60,8 +69,8 @@ export async function exchange(place: LivePlace, manifest: Manifest, wanted: Exc
  * @throws SOURCE_LOCKED if a server was started on the old cluster before the rename. It would keep serving the old data at the same
  *   address.
  */
-async function replaced(dataDir: string, copy: string, kept: string): Promise<void> {
-  if (await isThere(dataDir)) await renameDurably(dataDir, kept)
+async function renameIntoPlace(dataDir: string, copy: string, kept: string): Promise<void> {
+  if (await isNonEmptyDirectory(dataDir)) await renameDurably(dataDir, kept)
   const [first] = await processesIn(kept)
   if (first) {
     await renameDurably(kept, dataDir)
@@ -79,67 +88,73 @@ async function replaced(dataDir: string, copy: string, kept: string): Promise<vo
 }
 
 /** Removes the journal and the staging directory. Without `service` the staging directory stays, because the pending recovery needs it. */
-export async function ended(place: LivePlace, made: string): Promise<void> {
-  await forget(place.dataDir)
-  await unlinkShortPath(asideOf(place.dataDir, made))
-  if (place.service) await rm(asideOf(place.dataDir, made), { recursive: true, force: true, maxRetries: 5 })
+export async function cleanUpSwap(cluster: LiveCluster, stagedId: string): Promise<void> {
+  await removeSwapJournal(cluster.dataDir)
+  await unlinkShortPath(getStagingDir(cluster.dataDir, stagedId))
+  if (cluster.service) await rm(getStagingDir(cluster.dataDir, stagedId), { recursive: true, force: true, maxRetries: 5 })
 }
 
-export const asideOf = (dataDir: string, made: string): string => join(dirname(dataDir), made.split('/')[0] ?? '')
+export const getStagingDir = (dataDir: string, stagedId: string): string => join(dirname(dataDir), stagedId.split('/')[0] ?? '')
 
 /** Rolls back an unfinished swap. Does nothing if no swap is in progress, and keeps the new cluster if it may have accepted writes. */
-export async function putBack(place: LivePlace, { signal, onProgress }: DriverContext): Promise<void> {
-  const { dataDir } = place
-  const under = await begun(dataDir)
-  if (!under) return
+export async function rollBackSwap(cluster: LiveCluster, { signal, onProgress }: DriverContext): Promise<void> {
+  const { dataDir } = cluster
+  const journal = await readSwapJournal(dataDir)
+  if (!journal) return
   onProgress({ phase: 'put the old cluster back' })
-  const isNew = () => isCopy(dataDir, under.made.split('/')[1])
+  const isNew = () => hasInode(dataDir, journal.made.split('/')[1])
   if (await isNew()) {
-    if (await recovered(dataDir)) return forget(dataDir)
-    await stopServer(place, signal)
+    if (await hasFinishedRecovery(dataDir)) return removeSwapJournal(dataDir)
+    await stopServer(cluster, signal)
     if (!(await isNew())) return
     // Recovery may have finished just before the stop. In that case the new cluster stays and is started again.
-    if (!(await recovered(dataDir))) await renameDurably(dataDir, join(asideOf(dataDir, under.made), 'data'))
+    if (!(await hasFinishedRecovery(dataDir))) await renameDurably(dataDir, join(getStagingDir(dataDir, journal.made), 'data'))
   }
-  const old = await isThere(under.kept)
-  if (old && !(await isThere(dataDir))) await renameDurably(under.kept, dataDir)
-  if (place.service && (await isThere(dataDir))) await call(place.service.start, signal)
-  await forget(dataDir)
+  const old = await isNonEmptyDirectory(journal.kept)
+  if (old && !(await isNonEmptyDirectory(dataDir))) await renameDurably(journal.kept, dataDir)
+  if (cluster.service && (await isNonEmptyDirectory(dataDir))) await runServiceCommand(cluster.service.start, signal)
+  await removeSwapJournal(dataDir)
 }
 
 /** Checks the confirmation and writes the journal before anything is changed. Returns the path for the old cluster. */
-async function prepared(place: LivePlace, manifest: Manifest, wanted: Exchange, under: Under | undefined): Promise<string> {
-  const { dataDir } = place
-  if (!under || !(await isThere(under.kept))) await wanted.confirmed()
-  else if (await isThere(dataDir))
+async function prepareSwap(
+  cluster: LiveCluster,
+  manifest: Manifest,
+  request: DirectorySwapRequest,
+  journal: SwapJournal | undefined,
+): Promise<string> {
+  const { dataDir } = cluster
+  if (!journal || !(await isNonEmptyDirectory(journal.kept))) await request.confirmed()
+  else if (await isNonEmptyDirectory(dataDir))
     throw new HoldfastError(
       'STORE_CONFLICT',
-      `Cannot replace ${dataDir}: another program created it again meanwhile; the old cluster is at ${under.kept}`,
+      `Cannot replace ${dataDir}: another program created it again meanwhile; the old cluster is at ${journal.kept}`,
       { object: dataDir, next: 'stop the server that created it, move the folder away, and start the restore again' },
     )
-  if (under) return under.kept
-  const kept = await freeName(dataDir, manifest)
-  await begin(dataDir, { made: wanted.made, kept })
+  if (journal) return journal.kept
+  const kept = await findUnusedOldClusterPath(dataDir, manifest)
+  await writeSwapJournal(dataDir, { made: request.made, kept })
   return kept
 }
 
-const keptName = (dataDir: string, { id }: Manifest, again: number) => `${dataDir}.before-${id}${again > 1 ? `-${again}` : ''}`
+const oldClusterPath = (dataDir: string, { id }: Manifest, sequence: number) =>
+  `${dataDir}.before-${id}${sequence > 1 ? `-${sequence}` : ''}`
 
-async function freeName(dataDir: string, manifest: Manifest): Promise<string> {
-  for (let again = 1; ; again += 1) {
-    const name = keptName(dataDir, manifest, again)
-    if (!(await statOf(name))) return name
+async function findUnusedOldClusterPath(dataDir: string, manifest: Manifest): Promise<string> {
+  for (let sequence = 1; ; sequence += 1) {
+    const name = oldClusterPath(dataDir, manifest, sequence)
+    if (!(await lstatIfExists(name))) return name
   }
 }
 
 /** Returns the path of the cluster that the latest restore of this recovery point replaced. */
-async function keptOf(dataDir: string, manifest: Manifest): Promise<string> {
-  for (let again = 1; ; again += 1) {
-    if (!(await statOf(keptName(dataDir, manifest, again + 1)))) return keptName(dataDir, manifest, again)
+async function findLatestOldClusterPath(dataDir: string, manifest: Manifest): Promise<string> {
+  for (let sequence = 1; ; sequence += 1) {
+    if (!(await lstatIfExists(oldClusterPath(dataDir, manifest, sequence + 1)))) return oldClusterPath(dataDir, manifest, sequence)
   }
 }
 
-async function isCopy(path: string, inode: string | undefined): Promise<boolean> {
-  const found = await statOf(path)
+async function hasInode(path: string, inode: string | undefined): Promise<boolean> {
+  const found = await lstatIfExists(path)
   return found !== undefined && String(found.ino) === inode
 }

@@ -9,87 +9,94 @@ import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { writeDurably } from '../../storage/durable.ts'
-import { parseLsn, segmentName, segmentOf } from '../../core/wal.ts'
-import { shellWord } from '../../core/shell.ts'
+import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { requireConfirmed } from '../common/confirm.ts'
-import type { ArtifactSource, DriverContext, LiveRestore, RestoreChoice, Swapped, UserAssertion } from '../driver.ts'
-import { collationWarnings } from '../postgres-common/collations.ts'
+import type {
+  ArtifactSource,
+  DriverContext,
+  InPlaceRestore,
+  DriverRestoreOptions,
+  InPlaceCommitResult,
+  UserDefinedCheck,
+} from '../driver.ts'
+import { listCollationWarnings } from '../postgres-common/collations.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { destroyInstance, stopInstance } from '../postgres-common/instance.ts'
-import { majorOf, versionOfFiles } from '../postgres-common/programs.ts'
-import { backupOf } from './bases.ts'
-import { type RestoreEngine, withWal } from './engine.ts'
-import { type Ending, endingOf } from './live-ending.ts'
-import { fingerprintOf, type LivePlace, lookAt, requireStopped } from './live-place.ts'
-import { replicationEffects } from './live-replication.ts'
-import { forgetRecovery, guarded, settle } from './live-settings.ts'
-import { reload, type Started, type Writable } from './live-start.ts'
-import { asideOf, ended, exchange, type Exchanged, putBack } from './live-swap.ts'
-import { chosen, fillCopy, type Restoring } from './restore.ts'
+import { parseMajorVersion, readDataDirVersion } from '../postgres-common/programs.ts'
+import { getPhysicalBackup } from './bases.ts'
+import { type RestoreEngine, withWalDelivery } from './engine.ts'
+import { type InPlaceRecoveryTarget, planInPlaceRecovery } from './live-ending.ts'
+import { readClusterFingerprint, type LiveCluster, inspectDataDirectory, requireStopped } from './live-place.ts'
+import { describeReplicationEffects } from './live-replication.ts'
+import { removeRecoverySettings, buildStrictRestoreCommand, configureStagedCluster } from './live-settings.ts'
+import { reloadConfiguration, type ServerStartResult, type WritablePosition } from './live-start.ts'
+import { getStagingDir, cleanUpSwap, swapDataDirectory, type DirectorySwapResult, rollBackSwap } from './live-swap.ts'
+import { toRestoreTarget, restoreAndReplay, type PhysicalRestoreSetup } from './restore.ts'
 import { requireSpace } from './space.ts'
-import { switchAndAwait } from './switch-wal.ts'
+import { switchWalAndAwaitArchive } from './switch-wal.ts'
 import { verifyPhysical } from './verify.ts'
 
-export interface LiveOn {
-  place: LivePlace
+export interface PhysicalInPlaceSetup {
+  place: LiveCluster
   /** The engine as configured on this host. */
   engine: Pick<RestoreEngine, 'archive' | 'hasWal' | 'tablespaces' | 'serveWal'>
-  restoring(manifest: Manifest, source: ArtifactSource): Promise<Restoring>
-  assertions: readonly UserAssertion[]
+  restoring(manifest: Manifest, source: ArtifactSource): Promise<PhysicalRestoreSetup>
+  assertions: readonly UserDefinedCheck[]
 }
 
 /** File in the staging directory that stores the `InPlaceRecoveryTarget`. */
-const ENDING_FILE = 'holdfast-ending.json'
-const QUIET: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
+const RECOVERY_TARGET_FILE = 'holdfast-ending.json'
+const NO_PROGRESS_CONTEXT: DriverContext = { signal: new AbortController().signal, onProgress: () => {} }
 
 /** Creates the check, stage, commit and rollback steps of a restore in place, for both physical drivers. */
-export function createLive(on: LiveOn): LiveRestore {
+export function createInPlaceRestore(setup: PhysicalInPlaceSetup): InPlaceRestore {
   return {
-    fingerprint: () => fingerprintOf(on.place),
+    fingerprint: () => readClusterFingerprint(setup.place),
     async check(manifest, confirm, choice) {
-      const place = on.place
-      const { standby } = await lookAt(place)
+      const cluster = setup.place
+      const { standby } = await inspectDataDirectory(cluster)
       if (standby)
-        throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${place.dataDir} in place: it is a standby, and copies its primary`, {
-          object: place.dataDir,
+        throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${cluster.dataDir} in place: it is a standby, and copies its primary`, {
+          object: cluster.dataDir,
           next: 'restore the primary in place, then rebuild this standby',
         })
-      await requireCluster(place, manifest, confirm)
-      await requireVersion(place, manifest)
-      await requireSpace(dirname(place.dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')
-      if (!place.service) await requireStopped(place)
-      await refuseTablespaces(on.engine, manifest)
-      await endingOf(on.engine, manifest, chosen(choice))
+      await requireConfirmedCluster(cluster, manifest, confirm)
+      await requireSameMajorVersion(cluster, manifest)
+      await requireSpace(dirname(cluster.dataDir), manifest.sizeBytes, 'move the data directory to a larger disk')
+      if (!cluster.service) await requireStopped(cluster)
+      await rejectTablespaces(setup.engine, manifest)
+      await planInPlaceRecovery(setup.engine, manifest, toRestoreTarget(choice))
     },
-    restoreAside: (context, manifest, source, given) => restoreAside(on, context, manifest, source, given?.choice),
+    restoreAside: (context, manifest, source, given) => stageRestore(setup, context, manifest, source, given?.choice),
     async swap(manifest, confirm, made = '', filling) {
-      const place = on.place
-      const context = filling?.context ?? QUIET
-      const wanted = {
+      const cluster = setup.place
+      const context = filling?.context ?? NO_PROGRESS_CONTEXT
+      const request = {
         made,
-        confirmed: () => requireCluster(place, manifest, confirm),
+        confirmed: () => requireConfirmedCluster(cluster, manifest, confirm),
         stillWanted: async () => filling?.stillWanted?.(),
       }
-      const workDir = join(asideOf(place.dataDir, made), 'engine')
-      const done = await withWal(on.engine, { workDir, signal: context.signal }, (signal) =>
-        exchange(place, manifest, wanted, { ...context, signal }),
+      const workDir = join(getStagingDir(cluster.dataDir, made), 'engine')
+      const done = await withWalDelivery(setup.engine, { workDir, signal: context.signal }, (signal) =>
+        swapDataDirectory(cluster, manifest, request, { ...context, signal }),
       )
-      return finish(on, place, made, done, context)
+      return finishRestore(setup, cluster, made, done, context)
     },
     async removeAside(manifest) {
-      await putBack(on.place, QUIET)
-      await removeAsides(on.place, manifest)
+      await rollBackSwap(setup.place, NO_PROGRESS_CONTEXT)
+      await removeStagingDirs(setup.place, manifest)
     },
   }
 }
 
-async function requireCluster(place: LivePlace, manifest: Manifest, confirm: string): Promise<void> {
-  const fingerprint = await fingerprintOf(place)
+async function requireConfirmedCluster(cluster: LiveCluster, manifest: Manifest, confirm: string): Promise<void> {
+  const fingerprint = await readClusterFingerprint(cluster)
   const absent = fingerprint.endsWith(':absent')
-  const effects = absent || confirm === fingerprint ? [] : await replicationEffects(place.dataDir, place.connection)
+  const effects = absent || confirm === fingerprint ? [] : await describeReplicationEffects(cluster.dataDir, cluster.connection)
   requireConfirmed(manifest, confirm, {
     fingerprint,
-    target: absent ? `the place of the cluster, where none is yet, has` : `the cluster in ${place.dataDir} has`,
+    target: absent ? `the place of the cluster, where none is yet, has` : `the cluster in ${cluster.dataDir} has`,
     meaning: absent
       ? 'this is where it belongs'
       : `this is the cluster to replace (${['it loses all writes after the restored moment', ...effects].join('; ')})`,
@@ -97,44 +104,44 @@ async function requireCluster(place: LivePlace, manifest: Manifest, confirm: str
 }
 
 /** Rejects a backup from another major version. After an upgrade, the `service` commands start binaries that cannot read the old files. */
-async function requireVersion({ dataDir }: LivePlace, { source, id, versions }: Manifest): Promise<void> {
-  const live = await versionOfFiles(dataDir)
+async function requireSameMajorVersion({ dataDir }: LiveCluster, { source, id, versions }: Manifest): Promise<void> {
+  const live = await readDataDirVersion(dataDir)
   const taken = versions['postgresql']
-  if (live === undefined || taken === undefined || majorOf(live) === majorOf(taken)) return
-  const of = `it is a backup of PostgreSQL ${majorOf(taken)}, and ${dataDir} is of PostgreSQL ${majorOf(live)}`
+  if (live === undefined || taken === undefined || parseMajorVersion(live) === parseMajorVersion(taken)) return
+  const of = `it is a backup of PostgreSQL ${parseMajorVersion(taken)}, and ${dataDir} is of PostgreSQL ${parseMajorVersion(live)}`
   throw new HoldfastError('VERSION_UNFIT', `Cannot restore ${id} in place: ${of}`, {
     object: dataDir,
     next: `restore to a new instance, and copy back what you need: holdfast restore ${source} ${id}`,
   })
 }
 
-async function restoreAside(
-  on: LiveOn,
+async function stageRestore(
+  setup: PhysicalInPlaceSetup,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  choice: RestoreChoice | undefined,
+  choice: DriverRestoreOptions | undefined,
 ): Promise<{ database: string; oid: string; bytes: number }> {
-  const place = on.place
-  const { dataDir, osUser } = place
+  const cluster = setup.place
+  const { dataDir, osUser } = cluster
   await mkdir(dirname(dataDir), { recursive: true, mode: 0o755 })
-  await putBack(place, context)
-  await removeAsides(place, manifest)
+  await rollBackSwap(cluster, context)
+  await removeStagingDirs(cluster, manifest)
   // Each attempt uses its own directory name, so that a stale attempt that resumes cannot write into the new staging directory.
-  const dir = `${asidePrefix(dataDir, manifest)}${crypto.randomUUID().slice(0, 4)}`
+  const dir = `${stagingDirPrefix(dataDir, manifest)}${crypto.randomUUID().slice(0, 4)}`
   try {
-    const ending = await endingOf(on.engine, manifest, chosen(choice))
-    const restoring = await on.restoring(manifest, source)
-    const filled = await fillCopy(restoring, context, manifest, { dir, to: ending.aside })
+    const recoveryTarget = await planInPlaceRecovery(setup.engine, manifest, toRestoreTarget(choice))
+    const restoring = await setup.restoring(manifest, source)
+    const filled = await restoreAndReplay(restoring, context, manifest, { dir, to: recoveryTarget.aside })
     const { engine, ownWal, guard, restored } = filled
-    await requireEqual(on, restoring, context, manifest, restored.target)
+    await verifyStagedCluster(setup, restoring, context, manifest, restored.target)
     await stopInstance({ dataDir: join(dir, 'data') })
-    const { stop } = ending.live ?? filled
-    const timeline = ending.live?.target ?? filled.timeline
-    const fromArchive = guarded(engine.restoreCommand({ dataDir, workDir: join(dir, 'engine') }), ownWal)
+    const { stop } = recoveryTarget.live ?? filled
+    const timeline = recoveryTarget.live?.target ?? filled.timeline
+    const fromArchive = buildStrictRestoreCommand(engine.restoreCommand({ dataDir, workDir: join(dir, 'engine') }), ownWal)
     const restoreCommand = guard(fromArchive, { elsewhere: true })
-    await settle(dir, dataDir, { stop, timeline, restoreCommand }, osUser)
-    await writeDurably(join(dir, ENDING_FILE), JSON.stringify(ending))
+    await configureStagedCluster(dir, dataDir, { stop, timeline, restoreCommand }, osUser)
+    await writeDurably(join(dir, RECOVERY_TARGET_FILE), JSON.stringify(recoveryTarget))
     return { database: dataDir, oid: `${basename(dir)}/${(await stat(join(dir, 'data'))).ino}`, bytes: restored.bytes }
   } catch (error) {
     await destroyInstance(dir).catch(() => {})
@@ -142,19 +149,19 @@ async function restoreAside(
   }
 }
 
-async function requireEqual(
-  { assertions }: LiveOn,
-  by: Pick<Restoring, 'binDir' | 'osUser'>,
+async function verifyStagedCluster(
+  { assertions }: PhysicalInPlaceSetup,
+  by: Pick<PhysicalRestoreSetup, 'binDir' | 'osUser'>,
   context: DriverContext,
   manifest: Manifest,
   target: Parameters<typeof verifyPhysical>[3],
 ): Promise<void> {
   const found = await verifyPhysical(by, context, manifest, target, { depth: 'restore', assertions })
-  const red = found.filter(({ ok }) => !ok)
-  if (red.length === 0) return
+  const failed = found.filter(({ ok }) => !ok)
+  if (failed.length === 0) return
   throw new HoldfastError(
     'VERIFY_FAILED',
-    red.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
+    failed.map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`).join('; '),
     {
       object: `${manifest.source}/${manifest.id}`,
       next: `holdfast verify ${manifest.source} ${manifest.id} --depth full; if that fails, use another recovery point`,
@@ -163,8 +170,8 @@ async function requireEqual(
 }
 
 /** Rejects backups with external tablespaces, because the replaced cluster's files occupy their locations. */
-async function refuseTablespaces(engine: LiveOn['engine'], manifest: Manifest): Promise<void> {
-  const [first] = await engine.tablespaces(backupOf(manifest).label)
+async function rejectTablespaces(engine: PhysicalInPlaceSetup['engine'], manifest: Manifest): Promise<void> {
+  const [first] = await engine.tablespaces(getPhysicalBackup(manifest).label)
   if (first === undefined) return
   throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore in place: the cluster has tablespaces outside its data directory', {
     object: `tablespace ${basename(first)}`,
@@ -172,10 +179,10 @@ async function refuseTablespaces(engine: LiveOn['engine'], manifest: Manifest): 
   })
 }
 
-const asidePrefix = (dataDir: string, { id }: Manifest): string => `${dataDir}.${id}-`
+const stagingDirPrefix = (dataDir: string, { id }: Manifest): string => `${dataDir}.${id}-`
 
-async function removeAsides({ dataDir }: LivePlace, manifest: Manifest): Promise<void> {
-  const prefix = basename(asidePrefix(dataDir, manifest))
+async function removeStagingDirs({ dataDir }: LiveCluster, manifest: Manifest): Promise<void> {
+  const prefix = basename(stagingDirPrefix(dataDir, manifest))
   const names = await readdir(dirname(dataDir)).catch((error: NodeJS.ErrnoException) => {
     if (error.code === 'ENOENT') return [] as string[]
     throw error
@@ -183,35 +190,44 @@ async function removeAsides({ dataDir }: LivePlace, manifest: Manifest): Promise
   for (const name of names) if (name.startsWith(prefix)) await destroyInstance(join(dirname(dataDir), name))
 }
 
-async function finish(on: LiveOn, place: LivePlace, made: string, { kept, started }: Exchanged, context: DriverContext): Promise<Swapped> {
-  const { dataDir, osUser } = place
-  const aside = asideOf(dataDir, made)
-  const ending = await readFile(join(aside, ENDING_FILE), 'utf8').then(
-    (text) => JSON.parse(text) as Ending,
+async function finishRestore(
+  setup: PhysicalInPlaceSetup,
+  cluster: LiveCluster,
+  stagedId: string,
+  { kept, started }: DirectorySwapResult,
+  context: DriverContext,
+): Promise<InPlaceCommitResult> {
+  const { dataDir, osUser } = cluster
+  const stagingDir = getStagingDir(dataDir, stagedId)
+  const recoveryTarget = await readFile(join(stagingDir, RECOVERY_TARGET_FILE), 'utf8').then(
+    (text) => JSON.parse(text) as InPlaceRecoveryTarget,
     () => undefined,
   )
   const warnings: string[] = []
   if (started) {
-    await forgetRecovery(dataDir, osUser)
-    await reload(place)
-    warnings.push(...(await lacking(on, place, started, ending, context)), ...(await movedTablespaces(dataDir)))
+    await removeRecoverySettings(dataDir, osUser)
+    await reloadConfiguration(cluster)
+    warnings.push(
+      ...(await collectStartWarnings(setup, cluster, started, recoveryTarget, context)),
+      ...(await checkRelocatedTablespaces(dataDir)),
+    )
   } else warnings.push(`start the server on ${dataDir}: it finishes its recovery, and then accepts writes`)
-  await ended(place, made)
+  await cleanUpSwap(cluster, stagedId)
   return {
     database: dataDir,
     ...(kept !== undefined && { keptAs: kept }),
     notes: [
-      ...(ending ? [`it continues from ${ending.said}`] : []),
+      ...(recoveryTarget ? [`it continues from ${recoveryTarget.said}`] : []),
       ...(started && 'lsn' in started ? [`it accepts writes on timeline ${started.timeline}, since ${started.lsn}`] : []),
-      ...(kept === undefined ? [] : [`the old cluster is kept at ${kept}. To delete it: rm -r ${shellWord(kept)}`]),
+      ...(kept === undefined ? [] : [`the old cluster is kept at ${kept}. To delete it: rm -r ${quoteShellArg(kept)}`]),
       ...(started
         ? []
         : [
-            `when it accepts writes: rm -r ${shellWord(aside)}, and remove the lines about the recovery from ${dataDir}/postgresql.auto.conf`,
+            `when it accepts writes: rm -r ${quoteShellArg(stagingDir)}, and remove the lines about the recovery from ${dataDir}/postgresql.auto.conf`,
           ]),
       ...(started && 'unseen' in started ? ['when the connection of the source works again, check it: holdfast doctor'] : []),
       'replication slots are not backed up, and old standbys cannot follow: create the slots, and clone each standby again that is not reported as streaming',
-      ...(await replicationEffects(kept, place.connection)),
+      ...(await describeReplicationEffects(kept, cluster.connection)),
     ],
     ...(warnings.length > 0 && { warnings }),
   }
@@ -221,7 +237,7 @@ async function finish(on: LiveOn, place: LivePlace, made: string, { kept, starte
  * Warns about tablespaces created after the backup. The replaced cluster occupies the locations in the WAL, so replay created them inside
  * the data directory.
  */
-async function movedTablespaces(dataDir: string): Promise<string[]> {
+async function checkRelocatedTablespaces(dataDir: string): Promise<string[]> {
   const found = await readdir(join(dataDir, 'pg_tblspc'))
   return found.map(
     (oid) =>
@@ -229,40 +245,48 @@ async function movedTablespaces(dataDir: string): Promise<string[]> {
   )
 }
 
-async function lacking(
-  on: LiveOn,
-  place: LivePlace,
-  started: Started,
-  ending: Ending | undefined,
+async function collectStartWarnings(
+  setup: PhysicalInPlaceSetup,
+  cluster: LiveCluster,
+  started: ServerStartResult,
+  recoveryTarget: InPlaceRecoveryTarget | undefined,
   context: DriverContext,
 ): Promise<string[]> {
   if ('lsn' in started) {
-    const collations = await withClient(place.connection, {}, collationWarnings)
-    return [...(await short(place, started, ending)), ...(await unarchived(on, place, context)), ...collations]
+    const collations = await withClient(cluster.connection, {}, listCollationWarnings)
+    return [
+      ...(await checkReplayReachedEnd(cluster, started, recoveryTarget)),
+      ...(await checkArchiving(setup, cluster, context)),
+      ...collations,
+    ]
   }
   return [
-    `the server on ${place.dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives: ${started.unseen}`,
+    `the server on ${cluster.dataDir} has finished its recovery, but Holdfast cannot tell whether it accepts writes and archives: ${started.unseen}`,
   ]
 }
 
 /** Warns if the new timeline branched off before the end of the archive. */
-async function short({ dataDir }: LivePlace, { timeline }: Writable, ending: Ending | undefined): Promise<string[]> {
-  if (ending?.newest === undefined) return []
+async function checkReplayReachedEnd(
+  { dataDir }: LiveCluster,
+  { timeline }: WritablePosition,
+  recoveryTarget: InPlaceRecoveryTarget | undefined,
+): Promise<string[]> {
+  if (recoveryTarget?.newest === undefined) return []
   const file = join(dataDir, 'pg_wal', `${timeline.toString(16).toUpperCase().padStart(8, '0')}.history`)
   const history = await readFile(file, 'utf8').catch(() => undefined)
   if (history === undefined)
-    return [`Holdfast cannot tell whether replay reached the end of the archive, ${ending.newest}: ${file} cannot be read`]
+    return [`Holdfast cannot tell whether replay reached the end of the archive, ${recoveryTarget.newest}: ${file} cannot be read`]
   const [, lsn = '0/0'] = history.trim().split('\n').at(-1)?.split('\t') ?? []
   const last = segmentName(
-    { timeline: ending.live?.timeline ?? 0, number: segmentOf(parseLsn(lsn) - 1n, ending.segmentBytes) },
-    ending.segmentBytes,
+    { timeline: recoveryTarget.live?.timeline ?? 0, number: segmentNumberAt(parseLsn(lsn) - 1n, recoveryTarget.segmentBytes) },
+    recoveryTarget.segmentBytes,
   )
-  return last >= ending.newest ? [] : [`replay ended at ${lsn}, before the end of the archive, ${ending.newest}`]
+  return last >= recoveryTarget.newest ? [] : [`replay ended at ${lsn}, before the end of the archive, ${recoveryTarget.newest}`]
 }
 
 /** Warns if the restored cluster does not archive WAL, because its new writes would not be recoverable. */
-async function unarchived({ engine }: LiveOn, { connection }: LivePlace, context: DriverContext): Promise<string[]> {
-  return switchAndAwait(engine, connection, context).then(
+async function checkArchiving({ engine }: PhysicalInPlaceSetup, { connection }: LiveCluster, context: DriverContext): Promise<string[]> {
+  return switchWalAndAwaitArchive(engine, connection, context).then(
     () => [],
     (error: unknown) => (context.signal.aborted ? Promise.reject(error) : [`it does not archive: ${messageOf(error)}`]),
   )

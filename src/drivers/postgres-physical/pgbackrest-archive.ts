@@ -1,20 +1,20 @@
 import { mkdtemp, rm, stat } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { type Archive, DEFAULT_SEGMENT_BYTES, parseHistory, segmentBytesFrom } from '../../core/wal.ts'
-import { giveTo, postgresUser } from '../postgres-common/folder.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseHistory, inferSegmentBytes } from '../../core/wal.ts'
+import { changeOwner, resolvePostgresUser } from '../postgres-common/folder.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
-import type { Caller } from './pgbackrest-call.ts'
-import { walOf } from './pgbackrest-info.ts'
+import type { PgbackrestClient } from './pgbackrest-call.ts'
+import { parseArchivedSegmentName } from './pgbackrest-info.ts'
 
 export function archiveMethods(
-  { call, list, stanza }: Caller,
+  { call, list, stanza }: PgbackrestClient,
   info: () => Promise<EngineInfo>,
   osUser: string | undefined,
 ): Pick<PhysicalEngine, 'archiveGet' | 'hasWal' | 'archive' | 'segmentBytes'> {
-  const found = new Map<string | undefined, number>()
+  const segmentBytesCache = new Map<string | undefined, number>()
   /** Returns the archive directory of a database system, by default the newest. An upgraded stanza has several. */
-  async function folder(systemId?: string): Promise<string | undefined> {
+  async function findArchiveDir(systemId?: string): Promise<string | undefined> {
     if (systemId !== undefined) {
       const name = (await info()).archives[systemId]
       return name && `archive/${stanza}/${name}`
@@ -38,14 +38,17 @@ export function archiveMethods(
     const { backups, systemId } = await info()
     const own = backups.filter((backup) => backup.systemId === (of ?? systemId))
     const newest = own.at(-1)
-    return newest && (segmentBytesFrom(own.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart }))) ?? measured(newest.walStop))
+    return (
+      newest &&
+      (inferSegmentBytes(own.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart }))) ?? measureSegment(newest.walStop))
+    )
   }
 
-  async function measured(wal: string): Promise<number | undefined> {
+  async function measureSegment(wal: string): Promise<number | undefined> {
     const dir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
     try {
-      const user = postgresUser(osUser)
-      if (user) await giveTo(user, dir)
+      const user = resolvePostgresUser(osUser)
+      if (user) await changeOwner(user, dir)
       return (await archiveGet(wal, join(dir, wal))) ? (await stat(join(dir, wal))).size : undefined
     } finally {
       await rm(dir, { recursive: true })
@@ -53,8 +56,8 @@ export function archiveMethods(
   }
 
   async function segmentBytes(systemId?: string): Promise<number> {
-    const bytes = found.get(systemId) ?? (await findSegmentBytes(systemId))
-    if (bytes !== undefined) found.set(systemId, bytes)
+    const bytes = segmentBytesCache.get(systemId) ?? (await findSegmentBytes(systemId))
+    if (bytes !== undefined) segmentBytesCache.set(systemId, bytes)
     return bytes ?? DEFAULT_SEGMENT_BYTES
   }
 
@@ -63,15 +66,15 @@ export function archiveMethods(
     segmentBytes: () => segmentBytes(),
 
     async hasWal(wal) {
-      const path = await folder()
+      const path = await findArchiveDir()
       if (!path) return false
-      return (await list(`${path}/${wal.slice(0, 16)}`, [`--filter=^${wal}-`])).some((file) => walOf(file.path) === wal)
+      return (await list(`${path}/${wal.slice(0, 16)}`, [`--filter=^${wal}-`])).some((file) => parseArchivedSegmentName(file.path) === wal)
     },
 
-    async archive(systemId): Promise<Archive> {
-      const path = await folder(systemId)
+    async archive(systemId): Promise<WalArchiveListing> {
+      const path = await findArchiveDir(systemId)
       const files = path ? await list(path, ['--recurse']) : []
-      const histories: Archive['histories'] = {}
+      const histories: WalArchiveListing['histories'] = {}
       for (const file of files) {
         const timeline = /^([0-9A-F]{8})\.history$/.exec(file.path)?.[1]
         if (!timeline) continue
@@ -79,7 +82,7 @@ export function archiveMethods(
         histories[Number.parseInt(timeline, 16)] = parseHistory(stdout)
       }
       const segments = files.flatMap((file) => {
-        const wal = walOf(file.path)
+        const wal = parseArchivedSegmentName(file.path)
         return wal ? [{ wal, storedAt: file.storedAt, bytes: file.size }] : []
       })
       return { segmentBytes: await segmentBytes(systemId), segments, histories }

@@ -7,9 +7,9 @@ import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunOptions, type RunResult } from '../../process/run.ts'
 import type { Progress } from '../driver.ts'
-import { postgresUser } from '../postgres-common/folder.ts'
-import { explained } from './pgbackrest-errors.ts'
-import { type ListedFile, parseListing } from './pgbackrest-info.ts'
+import { resolvePostgresUser } from '../postgres-common/folder.ts'
+import { translatePgbackrestError } from './pgbackrest-errors.ts'
+import { type PgbackrestFile, parseListing } from './pgbackrest-info.ts'
 
 export interface PgbackrestOptions {
   configFile: string
@@ -17,32 +17,32 @@ export interface PgbackrestOptions {
   osUser?: string | undefined
 }
 
-export interface Watcher {
+export interface PgbackrestProgressOptions {
   phase: string
   signal: AbortSignal
   onProgress(progress: Progress): void
 }
 
-export interface Caller {
+export interface PgbackrestClient {
   stanza: string
   /** Options that every command of this stanza needs. */
   base: readonly string[]
   call(name: string, args: string[], options?: RunOptions & { operands?: string[] }): Promise<RunResult>
   /** Lists the files below a path of the repository. */
-  list(path: string, args?: string[]): Promise<ListedFile[]>
+  list(path: string, args?: string[]): Promise<PgbackrestFile[]>
   /** Runs a command to completion and reports progress from its per-file log lines. */
-  watch(name: string, args: string[], watcher: Watcher, cwd?: string): Promise<void>
+  watch(name: string, args: string[], watcher: PgbackrestProgressOptions, cwd?: string): Promise<void>
   /** Passes the command's stdout to `read`. If the command fails, `read` may already have consumed partial output. */
   stream(name: string, args: string[], operands: string[], read: (stream: Readable) => Promise<void>): Promise<void>
 }
 
-const LOG = ['--log-level-file=off', '--log-level-stderr=warn', '--no-log-timestamp']
-const SILENT = '--log-level-console=off'
-const MOST_BYTES = 512 * 1024 * 1024
+const LOG_OPTIONS = ['--log-level-file=off', '--log-level-stderr=warn', '--no-log-timestamp']
+const NO_CONSOLE_LOG = '--log-level-console=off'
+const MAX_OUTPUT_BYTES = 512 * 1024 * 1024
 
-export function createCaller({ configFile, stanza, osUser }: PgbackrestOptions): Caller {
-  const user = postgresUser(osUser)
-  const base = [`--config=${configFile}`, `--stanza=${stanza}`, ...LOG]
+export function createPgbackrestClient({ configFile, stanza, osUser }: PgbackrestOptions): PgbackrestClient {
+  const user = resolvePostgresUser(osUser)
+  const base = [`--config=${configFile}`, `--stanza=${stanza}`, ...LOG_OPTIONS]
   const command = (name: string, args: string[], operands: string[] = [], cwd = '/'): Command => ({
     program: 'pgbackrest',
     args: [...base, ...args, name, ...operands],
@@ -50,29 +50,29 @@ export function createCaller({ configFile, stanza, osUser }: PgbackrestOptions):
     user,
     env: { LC_ALL: 'C' },
   })
-  const meant = async <T>(work: () => Promise<T>): Promise<T> => {
+  const withTranslatedErrors = async <T>(work: () => Promise<T>): Promise<T> => {
     try {
       return await work()
     } catch (error) {
-      throw explained(error, stanza)
+      throw translatePgbackrestError(error, stanza)
     }
   }
-  const call: Caller['call'] = (name, args, { operands = [], ...options } = {}) =>
-    meant(() => run(command(name, [SILENT, ...args], operands), { maxOutputBytes: MOST_BYTES, ...options }))
+  const call: PgbackrestClient['call'] = (name, args, { operands = [], ...options } = {}) =>
+    withTranslatedErrors(() => run(command(name, [NO_CONSOLE_LOG, ...args], operands), { maxOutputBytes: MAX_OUTPUT_BYTES, ...options }))
   return {
     stanza,
     base,
     call,
     list: async (path, args = []) => parseListing((await call('repo-ls', ['--output=json', ...args], { operands: [path] })).stdout),
     watch: (name, args, watcher, cwd) =>
-      meant(async () => {
+      withTranslatedErrors(async () => {
         const chain = startChain([command(name, ['--log-level-console=detail', ...args], [], cwd)], { signal: watcher.signal })
-        await follow(chain.stdout, watcher)
+        await reportProgress(chain.stdout, watcher)
         await chain.done
       }),
     stream: (name, args, operands, read) =>
-      meant(async () => {
-        const chain = startChain([command(name, [SILENT, ...args], operands)])
+      withTranslatedErrors(async () => {
+        const chain = startChain([command(name, [NO_CONSOLE_LOG, ...args], operands)])
         await read(chain.stdout)
         await chain.done
       }),
@@ -82,9 +82,9 @@ export function createCaller({ configFile, stanza, osUser }: PgbackrestOptions):
 const UNITS: Record<string, number> = { B: 1, KB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 
 /** Reports progress from lines such as `backup file /data/base/1/2 (8KB, 12.34%) checksum …`. A restore logs the same format. */
-async function follow(stdout: Readable, { phase, onProgress }: Watcher): Promise<void> {
+async function reportProgress(stdout: Readable, { phase, onProgress }: PgbackrestProgressOptions): Promise<void> {
   let bytes = 0
-  for await (const line of linesOf(stdout)) {
+  for await (const line of readLines(stdout)) {
     const file = / \((?:bundle [^,]*, )?([\d.]+)(B|KB|MB|GB|TB), ([\d.]+)%\)/.exec(line)
     if (!file) continue
     bytes += Math.round(Number(file[1]) * (UNITS[file[2] as string] ?? 1))
@@ -94,7 +94,7 @@ async function follow(stdout: Readable, { phase, onProgress }: Watcher): Promise
 }
 
 /** Yields the lines of a stream. Unlike `readline`, it throws if the stream fails. */
-export async function* linesOf(stream: Readable): AsyncGenerator<string> {
+export async function* readLines(stream: Readable): AsyncGenerator<string> {
   let rest = ''
   for await (const chunk of stream.setEncoding('utf8')) {
     const lines = (rest + String(chunk)).split('\n')

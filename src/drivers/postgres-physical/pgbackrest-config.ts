@@ -1,17 +1,17 @@
 /** Reads a pgBackRest configuration file, and generates one from a manifest for a restore on another host. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
-import type { Reference } from '../../core/records.ts'
-import { giveTo, makeFolder, postgresUser } from '../postgres-common/folder.ts'
+import type { EngineBackupReference } from '../../core/records.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/folder.ts'
 import type { EngineRepository } from './engine.ts'
 
-export type Ini = Record<string, Record<string, string>>
+export type IniSections = Record<string, Record<string, string>>
 
 /**
  * Parses the file into sections and keys.
  * @throws CONFIG_INVALID if the file cannot be read. The message contains no configuration values.
  */
-export async function readBackrestConfig(file: string): Promise<Ini> {
+export async function readPgbackrestConfig(file: string): Promise<IniSections> {
   const text = await readFile(file, 'utf8').catch((cause: unknown) => {
     throw new HoldfastError('CONFIG_INVALID', `Cannot read the pgBackRest configuration ${file}`, {
       object: file,
@@ -22,8 +22,8 @@ export async function readBackrestConfig(file: string): Promise<Ini> {
   return parseIni(text)
 }
 
-export function parseIni(text: string): Ini {
-  const ini: Ini = {}
+export function parseIni(text: string): IniSections {
+  const ini: IniSections = {}
   let section: Record<string, string> = {}
   for (const line of text.split('\n').map((each) => each.trim())) {
     const heading = /^\[(.+)\]$/.exec(line)
@@ -35,12 +35,12 @@ export function parseIni(text: string): Ini {
 }
 
 /** Returns the settings of a stanza. Its own section overrides the global section. */
-export function settingsOf(ini: Ini, stanza: string): Record<string, string> {
+export function getStanzaSettings(ini: IniSections, stanza: string): Record<string, string> {
   return { ...ini.global, ...ini[stanza] }
 }
 
 /** The `repo1-*` options that may be stored in a manifest. Other options may be secret or specific to the host. */
-const PUBLIC = [
+const PUBLIC_REPO_OPTIONS = [
   'type',
   'path',
   'cipher-type',
@@ -66,16 +66,16 @@ const PUBLIC = [
 ]
 
 /** Returns the non-secret options of the first repository, by their pgBackRest names. */
-export function repositoryOf(settings: Record<string, string>): EngineRepository {
-  const found = PUBLIC.flatMap((name) => {
+export function getPublicRepoOptions(settings: Record<string, string>): EngineRepository {
+  const found = PUBLIC_REPO_OPTIONS.flatMap((name) => {
     const value = settings[`repo1-${name}`]
     return value === undefined ? [] : [[`repo1-${name}`, value]]
   })
   return { 'repo1-type': 'posix', 'repo1-path': '/var/lib/pgbackrest', ...Object.fromEntries(found) }
 }
 
-export interface FromReference {
-  reference: Reference
+export interface RestoreConfigOptions {
+  reference: EngineBackupReference
   /** Content of the artifact `passphrase`, if the recovery point has it. */
   passphrase?: string
   /** Options that override the manifest, such as credentials (`repo1-s3-key`), the path or the CA file. */
@@ -92,7 +92,7 @@ export interface FromReference {
  * @returns The path of the file.
  * @throws KEY_MISSING if the repository is encrypted and no passphrase is given.
  */
-export async function configFromReference({ reference, passphrase, settings, dir, osUser }: FromReference): Promise<string> {
+export async function writeRestoreConfig({ reference, passphrase, settings, dir, osUser }: RestoreConfigOptions): Promise<string> {
   const repository = reference.repository as EngineRepository | undefined
   const cipher = repository?.['repo1-cipher-type'] ?? 'none'
   if (cipher !== 'none' && passphrase === undefined) {
@@ -116,12 +116,12 @@ export async function configFromReference({ reference, passphrase, settings, dir
     'expire-auto': 'n',
   }
   const file = `${dir}/pgbackrest.conf`
-  await makeFolder(dir, osUser)
+  await makePostgresFolder(dir, osUser)
   const lines = Object.entries(global)
     .map(([key, value]) => `${key}=${value}\n`)
     .join('')
   await writeFile(file, `[global]\n${lines}\n[${reference.stanza}]\npg1-path=${dir}/none\n`, { mode: 0o600 })
-  const user = postgresUser(osUser)
-  if (user) await giveTo(user, file)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, file)
   return file
 }

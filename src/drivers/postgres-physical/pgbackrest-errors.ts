@@ -1,7 +1,7 @@
 /** Translates pgBackRest failures to Holdfast errors. The exit code of pgBackRest is the number in brackets in its message. */
 import { type ErrorCode, HoldfastError } from '../../core/errors.ts'
 
-interface Meaning {
+interface ErrorRule {
   code: ErrorCode
   exits?: number[]
   says?: RegExp
@@ -13,7 +13,7 @@ interface Meaning {
  * The first rule that matches the message wins, and then the first that matches the exit code. Specific causes come first, because they can
  * share a general exit code.
  */
-const MEANINGS: Meaning[] = [
+const ERROR_RULES: ErrorRule[] = [
   {
     code: 'BUSY',
     exits: [50],
@@ -74,34 +74,34 @@ const MEANINGS: Meaning[] = [
 ]
 
 /** Translates a PROCESS_FAILED error of pgBackRest to a specific error code and keeps its message. Other errors are returned unchanged. */
-export function explained(error: unknown, object: string): unknown {
+export function translatePgbackrestError(error: unknown, object: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
-  return meaningOf(error, object) ?? error
+  return applyErrorRules(error, object) ?? error
 }
 
-function meaningOf(error: HoldfastError, object: string): HoldfastError | undefined {
-  const said = String(error.details.stderr ?? '')
+function applyErrorRules(error: HoldfastError, object: string): HoldfastError | undefined {
+  const stderr = String(error.details.stderr ?? '')
   const exit = Number(error.details.exitCode ?? Number.NaN)
-  const found = MEANINGS.find(({ says }) => says?.test(said)) ?? MEANINGS.find(({ exits }) => exits?.includes(exit))
+  const found = ERROR_RULES.find(({ says }) => says?.test(stderr)) ?? ERROR_RULES.find(({ exits }) => exits?.includes(exit))
   if (!found) return undefined
   // Keep only pgBackRest's own messages. Drop garbage from a wrong passphrase and XML responses of the object store.
-  const words = said
+  const messageLines = stderr
     .split('\n')
     .map((line) => line.replace(/^.*?(?=ERROR|WARN)/, '').trim())
     .filter((line) => /^[\x20-\x7e]+$/.test(line) && !line.includes('</'))
-  return new HoldfastError(found.code, `pgBackRest: ${words.join(' ').slice(0, 600) || `exit code ${exit}: ${found.next}`}`, {
+  return new HoldfastError(found.code, `pgBackRest: ${messageLines.join(' ').slice(0, 600) || `exit code ${exit}: ${found.next}`}`, {
     object,
     next: found.next,
     cause: error,
     // pgBackRest's `local-N` processes read the backup files after the repository has been opened, so an error from them indicates damaged
     // data.
-    details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(said) }) },
+    details: { ...error.details, ...(found.code === 'INTEGRITY' && { isDamaged: /raised from local-\d+/.test(stderr) }) },
     ...(found.retryable === undefined ? {} : { retryable: found.retryable }),
   })
 }
 
 /** Translates a failure that `pgbackrest info` reports in its output while it exits with 0. */
-export function reported(message: string, object: string): HoldfastError {
+export function translateReportedError(message: string, object: string): HoldfastError {
   const error = new HoldfastError('PROCESS_FAILED', `pgBackRest: ${message.split('\n')[0]}`, { object, details: { stderr: message } })
-  return meaningOf(error, object) ?? error
+  return applyErrorRules(error, object) ?? error
 }

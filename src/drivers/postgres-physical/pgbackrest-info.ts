@@ -1,11 +1,11 @@
-import { timelineOf } from '../../core/wal.ts'
+import { parseSegmentTimeline } from '../../core/wal.ts'
 import type { BackupType, EngineBackup, EngineInfo } from './engine.ts'
-import { reported } from './pgbackrest-errors.ts'
+import { translateReportedError } from './pgbackrest-errors.ts'
 
 /** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
-export const ANNOTATION = 'holdfast-id'
+export const POINT_ID_ANNOTATION = 'holdfast-id'
 /** Annotation of an orphaned backup that could not be removed immediately. */
-export const GIVEN_UP = 'holdfast-given-up'
+export const ORPHAN_ANNOTATION = 'holdfast-given-up'
 
 interface InfoBackup {
   annotation?: Record<string, string>
@@ -30,8 +30,8 @@ interface InfoStanza {
 
 const TYPES = { full: 'full', incr: 'incremental', diff: 'differential' } as const satisfies Record<string, BackupType>
 /** Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups has status 2. */
-const NO_STANZA = [1, 3]
-const OTHER = 99
+const NO_STANZA_STATUSES = [1, 3]
+const OTHER_ERROR_STATUS = 99
 
 /**
  * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
@@ -43,9 +43,10 @@ export function parseInfo(json: string, stanza: string): EngineInfo {
   const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
   const stanzas = JSON.parse(text) as InfoStanza[]
   const found = stanzas.find(({ name }) => name === stanza)
-  if (!found || NO_STANZA.includes(found.status.code)) return { exists: false, archives: {}, encrypted: false, busy: false, backups: [] }
-  const failed = found.repo.find(({ status }) => status.code === OTHER)
-  if (failed) throw reported(failed.status.message, stanza)
+  if (!found || NO_STANZA_STATUSES.includes(found.status.code))
+    return { exists: false, archives: {}, encrypted: false, busy: false, backups: [] }
+  const failed = found.repo.find(({ status }) => status.code === OTHER_ERROR_STATUS)
+  if (failed) throw translateReportedError(failed.status.message, stanza)
   const newest = found.db.at(-1)
   return {
     exists: true,
@@ -61,12 +62,12 @@ export function parseInfo(json: string, stanza: string): EngineInfo {
 function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
   const { archive, lsn, info, timestamp } = backup
   if (!lsn || !archive.start || !archive.stop) return []
-  const pointId = backup.annotation?.[ANNOTATION]
+  const pointId = backup.annotation?.[POINT_ID_ANNOTATION]
   return [
     {
       label: backup.label,
       type: TYPES[backup.type],
-      timeline: timelineOf(archive.stop),
+      timeline: parseSegmentTimeline(archive.stop),
       systemId: String(db.find(({ id }) => id === backup.database.id)?.['system-id'] ?? ''),
       walStart: archive.start,
       walStop: archive.stop,
@@ -80,19 +81,19 @@ function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
       addedBytes: info.repository.delta ?? 0,
       pageErrors: backup.error ?? false,
       ...(pointId === undefined ? {} : { pointId }),
-      ...(backup.annotation?.[GIVEN_UP] === undefined ? {} : { givenUp: true }),
+      ...(backup.annotation?.[ORPHAN_ANNOTATION] === undefined ? {} : { givenUp: true }),
     },
   ]
 }
 
-export interface ListedFile {
+export interface PgbackrestFile {
   path: string
   size: number
   storedAt: string
 }
 
 /** Parses the output of `repo-ls --output=json` and returns the files. */
-export function parseListing(json: string): ListedFile[] {
+export function parseListing(json: string): PgbackrestFile[] {
   const entries = JSON.parse(json) as Record<string, { type: string; size?: number; time?: number }>
   return Object.entries(entries).flatMap(([path, { type, size, time }]) =>
     type === 'file' ? [{ path, size: size ?? 0, storedAt: new Date((time ?? 0) * 1000).toISOString() }] : [],
@@ -100,6 +101,6 @@ export function parseListing(json: string): ListedFile[] {
 }
 
 /** Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history files. */
-export function walOf(path: string): string | undefined {
+export function parseArchivedSegmentName(path: string): string | undefined {
   return /(?:^|\/)([0-9A-F]{24})-[0-9a-f]{40}(?:\.[a-z0-9]+)?$/.exec(path)?.[1]
 }

@@ -2,23 +2,23 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { shellWord } from '../../core/shell.ts'
-import type { BackupOptions, BackupType, EngineBackup, EngineInfo, EngineRestore, PhysicalEngine } from './engine.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import type { EngineBackupOptions, BackupType, EngineBackup, EngineInfo, EngineRestoreOptions, PhysicalEngine } from './engine.ts'
 import { archiveMethods } from './pgbackrest-archive.ts'
-import { type Caller, createCaller, linesOf, type PgbackrestOptions } from './pgbackrest-call.ts'
-import { readBackrestConfig, repositoryOf, settingsOf } from './pgbackrest-config.ts'
-import { ANNOTATION, GIVEN_UP, parseInfo } from './pgbackrest-info.ts'
-import { verify } from './pgbackrest-verify.ts'
+import { type PgbackrestClient, createPgbackrestClient, readLines, type PgbackrestOptions } from './pgbackrest-call.ts'
+import { readPgbackrestConfig, getPublicRepoOptions, getStanzaSettings } from './pgbackrest-config.ts'
+import { POINT_ID_ANNOTATION, ORPHAN_ANNOTATION, parseInfo } from './pgbackrest-info.ts'
+import { verifyRepository } from './pgbackrest-verify.ts'
 
-const TYPE = { full: 'full', incremental: 'incr', differential: 'diff' } as const
+const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
 /**
  * Creates the engine for one stanza. It ignores the retention settings in the pgBackRest configuration and expires backups only on request.
  */
 export function createPgbackrest(options: PgbackrestOptions): PhysicalEngine {
-  const caller = createCaller(options)
+  const caller = createPgbackrestClient(options)
   const { call, stanza } = caller
-  const settings = async () => settingsOf(await readBackrestConfig(options.configFile), stanza)
+  const settings = async () => getStanzaSettings(await readPgbackrestConfig(options.configFile), stanza)
   const info = async (): Promise<EngineInfo> => parseInfo((await call('info', ['--output=json'])).stdout, stanza)
   return {
     kind: 'pgbackrest',
@@ -32,33 +32,33 @@ export function createPgbackrest(options: PgbackrestOptions): PhysicalEngine {
     backup: (type, backup) => takeBackup(caller, info, type, backup),
     restore: (restore) => restoreFiles(caller, restore),
     restoreCommand: (place) => restoreCommand(caller, place),
-    verify: (options) => verify(caller, options),
+    verify: (options) => verifyRepository(caller, options),
     check: async () => void (await call('check', [])),
-    repository: async () => repositoryOf(await settings()),
+    repository: async () => getPublicRepoOptions(await settings()),
     passphrase: async () => (await settings())['repo1-cipher-pass'],
   }
 }
 
 async function takeBackup(
-  { watch, stanza }: Caller,
+  { watch, stanza }: PgbackrestClient,
   info: () => Promise<EngineInfo>,
   type: BackupType,
-  { pointId, ...watcher }: BackupOptions,
+  { pointId, ...watcher }: EngineBackupOptions,
 ): Promise<EngineBackup> {
   const take = (wanted: BackupType) =>
-    watch('backup', [`--type=${TYPE[wanted]}`, '--no-expire-auto', `--annotation=${ANNOTATION}=${pointId}`], {
+    watch('backup', [`--type=${PGBACKREST_TYPES[wanted]}`, '--no-expire-auto', `--annotation=${POINT_ID_ANNOTATION}=${pointId}`], {
       phase: 'backup',
       ...watcher,
     })
   await take(type).catch((error: unknown) => {
-    if (type !== 'full' && buildsOnTooOld(error)) return take('full')
+    if (type !== 'full' && isStaleLabelError(error)) return take('full')
     throw error
   })
   const taken = (await info()).backups.findLast((backup) => backup.pointId === pointId)
   if (taken) return taken
   throw new HoldfastError(
     'INTEGRITY',
-    `pgBackRest reported success, but ${stanza} has no backup with the annotation ${ANNOTATION}=${pointId}`,
+    `pgBackRest reported success, but ${stanza} has no backup with the annotation ${POINT_ID_ANNOTATION}=${pointId}`,
     {
       object: stanza,
     },
@@ -69,47 +69,47 @@ async function takeBackup(
  * Detects a failure that follows the expiry of the newest full backup. pgBackRest requires each label to sort after the expired label, but
  * an incremental label starts with the label of the older full backup. All incremental backups then fail until the next full backup.
  */
-function buildsOnTooOld(error: unknown): boolean {
+function isStaleLabelError(error: unknown): boolean {
   return error instanceof HoldfastError && /is not later than latest backup label/.test(String(error.details.stderr ?? ''))
 }
 
 /** A restore uses its own lock and log directories, so that it does not interfere with a live cluster on the same host. */
-const ownPaths = (workDir: string) => [`--lock-path=${workDir}/lock`, `--log-path=${workDir}/log`]
+const privatePathOptions = (workDir: string) => [`--lock-path=${workDir}/lock`, `--log-path=${workDir}/log`]
 
 /** Resets link and tablespace mappings from the configuration, which would point at the files of the live cluster. */
-const NOTHING_OUTSIDE = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
+const RESET_MAPPING_OPTIONS = ['--no-link-all', '--reset-link-map', '--reset-tablespace-map']
 
-async function restoreFiles({ watch }: Caller, { label, dataDir, workDir, ...watcher }: EngineRestore): Promise<void> {
+async function restoreFiles({ watch }: PgbackrestClient, { label, dataDir, workDir, ...watcher }: EngineRestoreOptions): Promise<void> {
   // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other users cannot access it.
-  const own = [...ownPaths(workDir), `--spool-path=${workDir}/spool`]
-  const place = [`--pg1-path=${dataDir}`, `--tablespace-map-all=${workDir}/tablespaces`, ...NOTHING_OUTSIDE, ...own]
+  const own = [...privatePathOptions(workDir), `--spool-path=${workDir}/spool`]
+  const place = [`--pg1-path=${dataDir}`, `--tablespace-map-all=${workDir}/tablespaces`, ...RESET_MAPPING_OPTIONS, ...own]
   await watch('restore', [`--set=${label}`, '--type=default', '--archive-mode=off', ...place], { phase: 'restore', ...watcher }, workDir)
 }
 
 // Asynchronous mode is off, because its prefetching process would outlive the restored instance.
-function restoreCommand({ base }: Caller, { dataDir, workDir }: { dataDir: string; workDir: string }): string {
+function restoreCommand({ base }: PgbackrestClient, { dataDir, workDir }: { dataDir: string; workDir: string }): string {
   const words = [
     'pgbackrest',
     ...base,
     `--pg1-path=${dataDir}`,
-    ...ownPaths(workDir),
+    ...privatePathOptions(workDir),
     '--no-archive-async',
     '--log-level-console=off',
     'archive-get',
   ]
-  return `${words.map(quoted).join(' ')} %f "%p"`
+  return `${words.map(quoteCommandWord).join(' ')} %f "%p"`
 }
 
 /** Quotes a word for the shell, and escapes `%`, which PostgreSQL expands in `restore_command`. */
-function quoted(word: string): string {
-  return shellWord(word.replaceAll('%', '%%'))
+function quoteCommandWord(word: string): string {
+  return quoteShellArg(word.replaceAll('%', '%%'))
 }
 
 /** Retention limits high enough that `expire` never removes a backup because of the configuration file. */
-const KEEP = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
+const KEEP_ALL_BACKUPS = ['--repo1-retention-full-type=count', '--repo1-retention-full=9999999', '--repo1-retention-diff=9999999']
 
 function expiryMethods(
-  { call }: Caller,
+  { call }: PgbackrestClient,
   info: () => Promise<EngineInfo>,
 ): Pick<PhysicalEngine, 'expire' | 'expireWal' | 'dependentsOf' | 'giveUp'> {
   /** Uses pgBackRest's own list, because backups without a recovery point have dependencies too. */
@@ -118,7 +118,7 @@ function expiryMethods(
   return {
     dependentsOf,
     async giveUp(label) {
-      await call('annotate', [`--set=${label}`, `--annotation=${GIVEN_UP}=yes`])
+      await call('annotate', [`--set=${label}`, `--annotation=${ORPHAN_ANNOTATION}=yes`])
     },
     async expire(label) {
       const { backups } = await info()
@@ -136,22 +136,22 @@ function expiryMethods(
           },
         )
       }
-      await call('expire', [`--set=${label}`, ...KEEP, '--repo1-retention-archive=9999999'])
+      await call('expire', [`--set=${label}`, ...KEEP_ALL_BACKUPS, '--repo1-retention-archive=9999999'])
     },
     async expireWal(keepFulls) {
-      await call('expire', [...KEEP, '--repo1-retention-archive-type=full', `--repo1-retention-archive=${keepFulls}`])
+      await call('expire', [...KEEP_ALL_BACKUPS, '--repo1-retention-archive-type=full', `--repo1-retention-archive=${keepFulls}`])
     },
   }
 }
 
-function manifestMethods({ stream, stanza }: Caller): Pick<PhysicalEngine, 'manifestDigest' | 'fileCount' | 'tablespaces'> {
+function manifestMethods({ stream, stanza }: PgbackrestClient): Pick<PhysicalEngine, 'manifestDigest' | 'fileCount' | 'tablespaces'> {
   const path = (label: string) => [`backup/${stanza}/${label}/backup.manifest`]
-  async function keysIn(wanted: string, label: string, each: (key: string) => void): Promise<void> {
+  async function forEachManifestKey(sectionName: string, label: string, each: (key: string) => void): Promise<void> {
     let section = ''
     await stream('repo-get', [], path(label), async (stdout) => {
-      for await (const line of linesOf(stdout)) {
+      for await (const line of readLines(stdout)) {
         if (line.startsWith('[')) section = line
-        else if (section === `[${wanted}]` && line.includes('=')) each(line.slice(0, line.indexOf('=')))
+        else if (section === `[${sectionName}]` && line.includes('=')) each(line.slice(0, line.indexOf('=')))
       }
     })
   }
@@ -165,14 +165,14 @@ function manifestMethods({ stream, stanza }: Caller): Pick<PhysicalEngine, 'mani
     },
     async fileCount(label) {
       let files = 0
-      await keysIn('target:file', label, () => {
+      await forEachManifestKey('target:file', label, () => {
         files += 1
       })
       return files
     },
     async tablespaces(label) {
       const found: string[] = []
-      await keysIn('backup:target', label, (key) => {
+      await forEachManifestKey('backup:target', label, (key) => {
         if (key.startsWith('pg_tblspc/')) found.push(key)
       })
       return found

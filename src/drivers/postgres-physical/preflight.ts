@@ -1,44 +1,44 @@
 /** Read-only checks of a cluster before a physical backup. */
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { Preflight } from '../driver.ts'
-import { collationFinding } from '../postgres-common/collations.ts'
+import type { PreflightResult } from '../driver.ts'
+import { checkCollations } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { clusterExtensionFindings } from '../postgres-common/extensions.ts'
-import { explainArchive, readArchiveHealth } from './archive-health.ts'
+import { checkClusterExtensions } from '../postgres-common/extensions.ts'
+import { checkArchiveHealth, readArchiveHealth } from './archive-health.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 
-type Found = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
 export async function preflightPhysical(
   config: PhysicalSourceConfig,
   connection: string,
   engine: PhysicalEngine,
   signal: AbortSignal,
-): Promise<Preflight> {
+): Promise<PreflightResult> {
   const [version, info] = await Promise.all([engine.version(), engine.info()])
   return withClient(connection, {}, async (client) => {
     const server = await describeServer(client)
     const command = `pgbackrest --config=${config.pgbackrestConfig} --stanza=${config.stanza} archive-push %p`
     const rpo = config.objectives?.rpo
-    const rpoSeconds = rpo === undefined ? undefined : seconds(rpo)
-    const findings: Found[] = [
-      ...explainArchive(await readArchiveHealth(client), { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }),
-      stanzaFinding(info, server.systemId, config.stanza),
-      checksumFinding(server.checksums),
-      await collationFinding(client),
-      ...(await clusterExtensionFindings(client, { connection, binDir: config.binDir, version: server.version }, signal)),
-      ...(await rightsFindings(client, config.barrier)),
+    const rpoSeconds = rpo === undefined ? undefined : parseDurationSeconds(rpo)
+    const findings: PreflightCheck[] = [
+      ...checkArchiveHealth(await readArchiveHealth(client), { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }),
+      checkStanza(info, server.systemId, config.stanza),
+      checkDataChecksums(server.checksums),
+      await checkCollations(client),
+      ...(await checkClusterExtensions(client, { connection, binDir: config.binDir, version: server.version }, signal)),
+      ...(await checkFunctionPrivileges(client, config.barrier)),
     ]
     return {
-      versions: { postgresql: server.version, [engine.kind]: version, ...(await contentVersions(client)) },
+      versions: { postgresql: server.version, [engine.kind]: version, ...(await readContentVersions(client)) },
       estimateBytes: server.bytes,
       findings,
     }
   })
 }
 
-export interface Server {
+export interface ClusterSummary {
   version: string
   systemId: string
   checksums: boolean
@@ -46,7 +46,7 @@ export interface Server {
 }
 
 /** Reads the version, system identifier, checksum setting and total size in bytes of the cluster. */
-export async function describeServer(client: Client): Promise<Server> {
+export async function describeServer(client: Client): Promise<ClusterSummary> {
   const { rows } = await client.query<{ version: string; systemId: string; checksums: boolean; bytes: string }>(`
     select current_setting('server_version') as version, current_setting('data_checksums')::bool as checksums,
       (select system_identifier::text from pg_control_system()) as "systemId", (select sum(pg_database_size(oid))::text from pg_database) as bytes`)
@@ -55,7 +55,7 @@ export async function describeServer(client: Client): Promise<Server> {
 }
 
 /** Checks that the stanza exists and belongs to this cluster. The stanza of another cluster would reject its WAL. */
-function stanzaFinding(info: EngineInfo, systemId: string, stanza: string): Found {
+function checkStanza(info: EngineInfo, systemId: string, stanza: string): PreflightCheck {
   const base = { name: 'stanza', required: true }
   if (!info.exists)
     return {
@@ -77,8 +77,8 @@ function stanzaFinding(info: EngineInfo, systemId: string, stanza: string): Foun
 }
 
 /** Returns an optional check that data checksums are enabled. */
-export function checksumFinding(on: boolean): Found {
-  return on
+export function checkDataChecksums(isEnabled: boolean): PreflightCheck {
+  return isEnabled
     ? { name: 'data_checksums', required: false, ok: true, detail: 'data checksums are on' }
     : {
         name: 'data_checksums',
@@ -94,7 +94,7 @@ export function checksumFinding(on: boolean): Found {
  * Checks the role's privileges on the backup functions. Only `pg_switch_wal` is required. Without the other functions, a verification
  * checks less.
  */
-export async function rightsFindings(client: Client, barrier: boolean): Promise<Found[]> {
+export async function checkFunctionPrivileges(client: Client, barrier: boolean): Promise<PreflightCheck[]> {
   const functions = ['pg_create_restore_point(text)', 'pg_switch_wal()', ...(barrier ? ['pg_export_snapshot()'] : [])]
   const { rows } = await client.query<{ name: string; may: boolean }>(
     `select name, has_function_privilege('pg_catalog.' || name, 'execute') as may from unnest($1::text[]) as name`,
@@ -114,7 +114,7 @@ export async function rightsFindings(client: Client, barrier: boolean): Promise<
  * Returns the versions of extensions and collations. Restoring with other collation versions changes the sort order and silently
  * invalidates text indexes.
  */
-export async function contentVersions(client: Client): Promise<Record<string, string>> {
+export async function readContentVersions(client: Client): Promise<Record<string, string>> {
   const { rows } = await client.query<{ name: string; version: string }>(`
     select 'extension ' || extname as name, extversion as version from pg_extension
     union all select 'collation ' || datcollate, coalesce(to_jsonb(d) ->> 'datcollversion', 'none') from pg_database d where datname = current_database()

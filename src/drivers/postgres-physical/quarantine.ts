@@ -5,11 +5,11 @@
 import { chmod, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import type { RestoreTarget } from '../driver.ts'
-import { giveTo, postgresUser } from '../postgres-common/folder.ts'
+import type { ReplayStopTarget } from '../driver.ts'
+import { changeOwner, resolvePostgresUser } from '../postgres-common/folder.ts'
 
 /** Where replay stops: at a restore target, or at the end of the backup (`immediate`). */
-export type Stop = RestoreTarget | { immediate: true }
+export type RecoveryStop = ReplayStopTarget | { immediate: true }
 
 /**
  * Value of `recovery_target_timeline`. PostgreSQL accepts a number above 1 only if its history file exists. `current`, the timeline of the
@@ -18,11 +18,11 @@ export type Stop = RestoreTarget | { immediate: true }
 export type TargetTimeline = number | 'current'
 
 /** Returns the `recovery_target*` settings that pause replay at `stop`. */
-export function recoverySettings(stop: Stop, timeline: TargetTimeline): Record<string, string> {
+export function recoverySettings(stop: RecoveryStop, timeline: TargetTimeline): Record<string, string> {
   return { ...targetSettings(stop), recovery_target_timeline: String(timeline), recovery_target_action: 'pause' }
 }
 
-function targetSettings(stop: Stop): Record<string, string> {
+function targetSettings(stop: RecoveryStop): Record<string, string> {
   if ('immediate' in stop) return { recovery_target: 'immediate' }
   // The time stays a string, because a Date would truncate it to milliseconds. PostgreSQL parses this setting before it knows time zone
   // names, including "Z".
@@ -39,17 +39,17 @@ function targetSettings(stop: Stop): Record<string, string> {
  * Replaces postgresql.auto.conf with `settings`, so that they apply however the instance is started. This discards the entries of ALTER
  * SYSTEM and pgBackRest. The source's postgresql.conf is not read either, because `startInstance` uses its own file.
  */
-export async function writeSettings(dataDir: string, settings: Record<string, string>, osUser: string | undefined): Promise<void> {
+export async function writeAutoConf(dataDir: string, settings: Record<string, string>, osUser: string | undefined): Promise<void> {
   const file = join(dataDir, 'postgresql.auto.conf')
   const lines = Object.entries(settings).map(([name, value]) => `${name} = '${value.replaceAll('\\', '\\\\').replaceAll("'", "''")}'\n`)
   await writeFile(file, `# written by Holdfast: a quarantined copy\n${lines.join('')}`)
   await chmod(file, 0o600)
-  const user = postgresUser(osUser)
-  if (user) await giveTo(user, file)
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, file)
 }
 
 /** Settings of every restored instance, in addition to its recovery settings. */
-export const COPY_SETTINGS = {
+export const RESTORED_INSTANCE_SETTINGS = {
   hot_standby: 'on',
   wal_level: 'replica',
   lc_messages: 'C',

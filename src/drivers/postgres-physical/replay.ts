@@ -7,9 +7,9 @@ import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { Progress } from '../driver.ts'
 import { withClient } from '../postgres-common/connect.ts'
-import { runningInstance } from '../postgres-common/instance.ts'
+import { findRunningInstance } from '../postgres-common/instance.ts'
 
-export interface StoppedAt {
+export interface ReplayStopPosition {
   lsn: string
   time?: string
   xid?: string
@@ -52,7 +52,7 @@ export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
       position += bytesRead
       const lines = (rest + buffer.toString('utf8', 0, bytesRead)).split('\n')
       rest = lines.pop() ?? ''
-      for (const line of lines) note(log, line)
+      for (const line of lines) parseLogLine(log, line)
       return log
     } finally {
       await handle.close()
@@ -60,9 +60,9 @@ export function followLog(file: string, from = 0): () => Promise<ReplayLog> {
   }
 }
 
-const COMPLAINTS = 20
+const MAX_ERROR_LINES = 20
 
-function note(log: ReplayLog, line: string): void {
+function parseLogLine(log: ReplayLog, line: string): void {
   const found = (pattern: RegExp) => pattern.exec(line)?.[1]
   log.stopping = found(/recovery stopping (.*)$/) ?? log.stopping
   log.redoDone = found(/redo done at ([0-9A-F]+\/[0-9A-F]+)/) ?? log.redoDone
@@ -77,10 +77,10 @@ function note(log: ReplayLog, line: string): void {
     log.isInconsistent = true
   const raised = /(\w+) = \d+ is a lower setting than on the primary server, where its value was (\d+)/.exec(line)
   if (raised) log.raised[raised[1] as string] = raised[2] as string
-  if (/(ERROR|FATAL|PANIC|WARN)/.test(line)) log.complaints = [...log.complaints, line].slice(-COMPLAINTS)
+  if (/(ERROR|FATAL|PANIC|WARN)/.test(line)) log.complaints = [...log.complaints, line].slice(-MAX_ERROR_LINES)
 }
 
-export interface Watch {
+export interface ReplayWatchOptions {
   dataDir: string
   connection: string
   log: () => Promise<ReplayLog>
@@ -96,30 +96,30 @@ const DAY_MS = 24 * 3600 * 1000
  * Waits until replay has stopped. Returns the position, or the settings that must be raised before replay can continue. Throws the error
  * from `replayFailure` if the server exits.
  */
-export async function awaitStop(watch: Watch): Promise<StoppedAt | { raised: Record<string, string> }> {
+export async function awaitReplayStop(watch: ReplayWatchOptions): Promise<ReplayStopPosition | { raised: Record<string, string> }> {
   return until(
     async () => {
       const log = await watch.log()
       watch.onProgress({ phase: `replay ${log.lastRestored ?? ''}`.trim(), parts: log.restored })
-      if (!(await runningInstance(watch.dataDir))) throw replayFailure(await watch.log(), watch.dataDir)
+      if (!(await findRunningInstance(watch.dataDir))) throw replayFailure(await watch.log(), watch.dataDir)
       if (Object.keys(log.raised).length > 0) return { raised: log.raised }
-      if (watch.toTheEnd) return log.promoted ? atTheEnd(watch.connection, log) : false
+      if (watch.toTheEnd) return log.promoted ? readPromotedPosition(watch.connection, log) : false
       // Replay also pauses if settings are too low, so a pause counts only after the log reports that the target was reached.
-      return log.stopping === undefined ? false : paused(watch.connection, log)
+      return log.stopping === undefined ? false : readPausedPosition(watch.connection, log)
     },
     { timeoutMs: DAY_MS, everyMs: 100, what: `replay in ${watch.dataDir} to stop`, signal: watch.signal },
   )
 }
 
-async function paused(connection: string, log: ReplayLog): Promise<StoppedAt | false> {
-  const row = await state(connection)
+async function readPausedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | false> {
+  const row = await readRecoveryState(connection)
   if (row?.pause !== 'paused' || !row.lsn) return false
   const xid = /^after commit of transaction (\d+)/.exec(log.stopping ?? '')?.[1]
   return { lsn: row.lsn, ...(row.time ? { time: row.time } : {}), ...(xid ? { xid } : {}), paused: true, reason: log.stopping ?? '' }
 }
 
-async function atTheEnd(connection: string, log: ReplayLog): Promise<StoppedAt | false> {
-  const row = await state(connection)
+async function readPromotedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | false> {
+  const row = await readRecoveryState(connection)
   if (!row || row.recovering) return false
   return {
     lsn: log.redoDone ?? '0/0',
@@ -129,7 +129,7 @@ async function atTheEnd(connection: string, log: ReplayLog): Promise<StoppedAt |
   }
 }
 
-interface State {
+interface RecoveryState {
   recovering: boolean
   pause: string | null
   lsn: string | null
@@ -137,14 +137,14 @@ interface State {
 }
 
 /** Returns the recovery state, or undefined if the query fails. It can fail if the instance is promoted between the two queries. */
-async function state(connection: string): Promise<State | undefined> {
+async function readRecoveryState(connection: string): Promise<RecoveryState | undefined> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ recovering: boolean }>('select pg_is_in_recovery() as recovering')
     const recovering = rows[0]?.recovering ?? false
     const sql = recovering
       ? `select pg_get_wal_replay_pause_state() as pause, pg_last_wal_replay_lsn()::text as lsn, to_char(pg_last_xact_replay_timestamp() at time zone 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"') as time`
       : 'select null as pause, null as lsn, null as time'
-    return { recovering, ...((await client.query(sql)).rows[0] as Omit<State, 'recovering'>) }
+    return { recovering, ...((await client.query(sql)).rows[0] as Omit<RecoveryState, 'recovering'>) }
   }).catch(() => undefined)
 }
 

@@ -3,26 +3,33 @@ import { copyFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { choosePitrBase, describeTarget, goalOf } from '../../core/planning.ts'
-import { type Archive, newestSegment, parseLsn, segmentBefore, segmentName, timelineAt } from '../../core/wal.ts'
-import { shellWord } from '../../core/shell.ts'
+import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/planning.ts'
+import { type WalArchiveListing, newestSegment, parseLsn, segmentNumberBefore, segmentName, timelineAt } from '../../core/wal.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { until } from '../../process/wait.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Restored, RestoreTarget } from '../driver.ts'
-import { collationWarnings } from '../postgres-common/collations.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput, ReplayStopTarget } from '../driver.ts'
+import { listCollationWarnings } from '../postgres-common/collations.ts'
 import { formatConnection, withClient } from '../postgres-common/connect.ts'
-import { destroyInstance, makeFolder, makeScratchFolder, socketDirOf, startInstance, stopInstance } from '../postgres-common/instance.ts'
-import { choosePreload } from '../postgres-common/preload.ts'
-import { type BackupFacts, backupOf, baseOf } from './bases.ts'
-import { readControlData, settingsToFollow } from './controldata.ts'
-import { type RestoreEngine, withWal } from './engine.ts'
-import { type Guard, installGuard } from './install-guard.ts'
-import { hasOwnWal, layOutOwnWal } from './own-wal.ts'
-import { COPY_SETTINGS, recoverySettings, type Stop, type TargetTimeline, writeSettings } from './quarantine.ts'
-import { awaitStop, followLog, replayFailure, type StoppedAt } from './replay.ts'
+import {
+  destroyInstance,
+  makePostgresFolder,
+  makeScratchFolder,
+  scratchSocketDir,
+  startInstance,
+  stopInstance,
+} from '../postgres-common/instance.ts'
+import { configurePreloadLibraries } from '../postgres-common/preload.ts'
+import { type PhysicalBackup, getPhysicalBackup, pitrBaseFromManifest } from './bases.ts'
+import { readControlData, getRequiredSettings } from './controldata.ts'
+import { type RestoreEngine, withWalDelivery } from './engine.ts'
+import { type RestoreCommandGuard, installGuard } from './install-guard.ts'
+import { hasBundledWal, downloadBundledWal } from './own-wal.ts'
+import { RESTORED_INSTANCE_SETTINGS, recoverySettings, type RecoveryStop, type TargetTimeline, writeAutoConf } from './quarantine.ts'
+import { awaitReplayStop, followLog, replayFailure, type ReplayStopPosition } from './replay.ts'
 import { requireSpace } from './space.ts'
 
 /** The engine, artifacts, programs and credentials for restoring one recovery point. */
-export interface Restoring {
+export interface PhysicalRestoreSetup {
   /** Returns the engine. It may keep files in `workDir`, which is removed with the instance. */
   engine(workDir: string): Promise<RestoreEngine>
   /** Reads the artifacts of the recovery point. */
@@ -33,30 +40,30 @@ export interface Restoring {
   database: string
 }
 
-export interface RestoreOptions {
+export interface PhysicalRestoreOptions {
   dir: string
-  to?: RestoreTarget | undefined
+  to?: ReplayStopTarget | undefined
   /**
    * If true, ends recovery after the stop position is checked, so that the instance can be written to and dumped. By default the instance
    * remains paused and read-only.
    */
   promote?: boolean | undefined
-  choice?: RestoreChoice | undefined
+  choice?: DriverRestoreOptions | undefined
 }
 
 /** A restored instance, with the recovery parameters that a restore in place needs to continue from it. */
-export interface Filled {
-  restored: Restored
+export interface ReplayedInstance {
+  restored: RestoreOutput
   engine: RestoreEngine
-  stop: Stop
+  stop: RecoveryStop
   timeline: TargetTimeline
   ownWal: string | undefined
-  guard: Guard
+  guard: RestoreCommandGuard
 }
 
-const START_MS = 24 * 3600 * 1000
+const START_TIMEOUT_MS = 24 * 3600 * 1000
 /** Maximum number of restarts. The source may have raised its limits several times between the backup and the target. */
-const RAISES = 5
+const MAX_SETTING_RESTARTS = 5
 /** Path of the original postgresql.auto.conf from the backup, relative to the instance directory. */
 export const RESTORED_SETTINGS = join('engine', 'postgresql.auto.conf')
 /** File that records where replay stopped, for a verification that starts after the instance was promoted or restarted. */
@@ -71,18 +78,18 @@ export const STOP_FILE = 'holdfast-stop.json'
  * @throws INTEGRITY if the backup differs from its manifest or replay fails.
  */
 export async function restorePhysical(
-  on: Restoring,
+  setup: PhysicalRestoreSetup,
   context: DriverContext,
   manifest: Manifest,
-  options: RestoreOptions,
-): Promise<Restored> {
-  const { restored } = await fillCopy(on, context, manifest, { ...options, to: options.to ?? chosen(options.choice) })
-  const warnings = await withClient(restored.target.connection, {}, collationWarnings)
+  options: PhysicalRestoreOptions,
+): Promise<RestoreOutput> {
+  const { restored } = await restoreAndReplay(setup, context, manifest, { ...options, to: options.to ?? toRestoreTarget(options.choice) })
+  const warnings = await withClient(restored.target.connection, {}, listCollationWarnings)
   return { ...restored, ...(warnings.length > 0 && { warnings }) }
 }
 
 /** Converts the `to` option of a restore to a target. */
-export function chosen(choice: RestoreChoice | undefined): RestoreTarget | undefined {
+export function toRestoreTarget(choice: DriverRestoreOptions | undefined): ReplayStopTarget | undefined {
   if (choice?.to === undefined) return undefined
   return choice.to === LATEST ? { latest: true } : { time: choice.to }
 }
@@ -90,14 +97,19 @@ export function chosen(choice: RestoreChoice | undefined): RestoreTarget | undef
 export const LATEST = 'latest'
 
 /** Restores and replays like `restorePhysical`, and also returns the recovery parameters. */
-export async function fillCopy(on: Restoring, context: DriverContext, manifest: Manifest, options: RestoreOptions): Promise<Filled> {
+export async function restoreAndReplay(
+  setup: PhysicalRestoreSetup,
+  context: DriverContext,
+  manifest: Manifest,
+  options: PhysicalRestoreOptions,
+): Promise<ReplayedInstance> {
   const { dir, to } = options
-  if (to) goalOf(to)
+  if (to) parseRecoveryTarget(to)
   await requireSpace(dir, manifest.sizeBytes)
   await destroyInstance(dir)
-  await makeScratchFolder(dir, on.osUser)
+  await makeScratchFolder(dir, setup.osUser)
   try {
-    return await fill(on, context, manifest, options)
+    return await buildInstance(setup, context, manifest, options)
   } catch (error) {
     // The caller also cleans up later, but no untracked server should keep running until then.
     await destroyInstance(dir).catch(() => {})
@@ -105,35 +117,41 @@ export async function fillCopy(on: Restoring, context: DriverContext, manifest: 
   }
 }
 
-async function fill(
-  on: Restoring,
+async function buildInstance(
+  setup: PhysicalRestoreSetup,
   context: DriverContext,
   manifest: Manifest,
-  { dir, to, promote: ends }: RestoreOptions,
-): Promise<Filled> {
-  const backup = backupOf(manifest)
-  const place = { dataDir: join(dir, 'data'), workDir: join(dir, 'engine') }
-  for (const folder of [place.workDir, join(place.workDir, 'tablespaces')]) await makeFolder(folder, on.osUser)
-  const engine = await on.engine(place.workDir)
-  await requireSameSet(engine, backup)
-  const { stop, timeline, archive, own } = await planStop(engine, manifest, to)
+  { dir, to, promote: shouldPromote }: PhysicalRestoreOptions,
+): Promise<ReplayedInstance> {
+  const backup = getPhysicalBackup(manifest)
+  const dirs = { dataDir: join(dir, 'data'), workDir: join(dir, 'engine') }
+  for (const folder of [dirs.workDir, join(dirs.workDir, 'tablespaces')]) await makePostgresFolder(folder, setup.osUser)
+  const engine = await setup.engine(dirs.workDir)
+  await requireSameBackup(engine, backup)
+  const { stop, timeline, archive, own } = await planReplay(engine, manifest, to)
   const followed = targetTimeline(timeline, archive)
-  const ownWal = own ? join(place.workDir, 'wal') : undefined
-  if (ownWal) await layOutOwnWal(manifest, on.artifacts, ownWal, on.osUser)
-  await engine.restore({ label: backup.label, ...place, signal: context.signal, onProgress: context.onProgress })
-  await copyFile(join(place.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
-  const connection = formatConnection({ host: socketDirOf(dir), port: '5432', user: on.role, dbname: on.database, sslmode: 'disable' })
-  const guard = await installGuard(place, on.osUser)
-  await choosePreload(place.dataDir, on.binDir, manifest.versions)
-  const stoppedAt = await withWal(engine, { workDir: place.workDir, signal: context.signal }, async (signal) => {
-    const stopped = await replay(on, engine, { ...context, signal }, { ...place, connection, stop, timeline: followed, ownWal, guard })
-    requireReached(stopped, to, archive, timeline)
+  const ownWal = own ? join(dirs.workDir, 'wal') : undefined
+  if (ownWal) await downloadBundledWal(manifest, setup.artifacts, ownWal, setup.osUser)
+  await engine.restore({ label: backup.label, ...dirs, signal: context.signal, onProgress: context.onProgress })
+  await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
+  const connection = formatConnection({
+    host: scratchSocketDir(dir),
+    port: '5432',
+    user: setup.role,
+    dbname: setup.database,
+    sslmode: 'disable',
+  })
+  const guard = await installGuard(dirs, setup.osUser)
+  await configurePreloadLibraries(dirs.dataDir, setup.binDir, manifest.versions)
+  const stoppedAt = await withWalDelivery(engine, { workDir: dirs.workDir, signal: context.signal }, async (signal) => {
+    const stopped = await replay(setup, engine, { ...context, signal }, { ...dirs, connection, stop, timeline: followed, ownWal, guard })
+    requireTargetReached(stopped, to, archive, timeline)
     const found = { ...stopped, timeline: timelineAt(stopped.lsn, timeline, archive.histories) }
     await writeFile(join(dir, STOP_FILE), JSON.stringify(found))
-    if (ends && stopped.paused) await promote(connection, signal)
+    if (shouldPromote && stopped.paused) await promoteRestoredInstance(connection, signal)
     return found
   })
-  const target = { kind: to ? ('beside' as const) : ('scratch' as const), dir, connection, database: on.database }
+  const target = { kind: to ? ('beside' as const) : ('scratch' as const), dir, connection, database: setup.database }
   return { restored: { target, stoppedAt, bytes: manifest.sizeBytes }, engine, stop, timeline: followed, ownWal, guard }
 }
 
@@ -141,13 +159,13 @@ async function fill(
  * Returns the value for `recovery_target_timeline`. A server that was promoted before it began to archive has no history file in the
  * archive. In that case a plan stays on the timeline of the backup, which is `current`.
  */
-export const targetTimeline = (timeline: number, { histories }: Archive): TargetTimeline =>
+export const targetTimeline = (timeline: number, { histories }: WalArchiveListing): TargetTimeline =>
   timeline === 1 || histories[timeline] ? timeline : 'current'
 
-interface Plan {
-  stop: Stop
+interface ReplayPlan {
+  stop: RecoveryStop
   timeline: number
-  archive: Archive
+  archive: WalArchiveListing
   /** True if replay needs the WAL that is bundled in the recovery point. */
   own?: boolean
 }
@@ -156,10 +174,14 @@ interface Plan {
  * Decides where replay stops. Without a target it stops at the restore point, or at the end of the backup if the WAL up to the restore
  * point is no longer available.
  */
-export async function planStop(engine: Pick<RestoreEngine, 'archive'>, manifest: Manifest, to: RestoreTarget | undefined): Promise<Plan> {
+export async function planReplay(
+  engine: Pick<RestoreEngine, 'archive'>,
+  manifest: Manifest,
+  to: ReplayStopTarget | undefined,
+): Promise<ReplayPlan> {
   const { systemId } = manifest.consistency
   const archive = await engine.archive(systemId)
-  const base = baseOf(manifest)
+  const base = pitrBaseFromManifest(manifest)
   if (to) {
     const choice = choosePitrBase([base], to, archive, systemId === undefined ? {} : { systemId })
     return { stop: to, timeline: choice.timeline, archive }
@@ -167,18 +189,18 @@ export async function planStop(engine: Pick<RestoreEngine, 'archive'>, manifest:
   const { restorePoint, lsn } = manifest.consistency
   if (restorePoint && lsn) {
     const marked = segmentName(
-      { timeline: base.timeline, number: segmentBefore(parseLsn(lsn), archive.segmentBytes) },
+      { timeline: base.timeline, number: segmentNumberBefore(parseLsn(lsn), archive.segmentBytes) },
       archive.segmentBytes,
     )
     // A backup that is stored in the recovery point bundles all its WAL, so gaps in the archive do not affect it.
     const own = !manifest.reference || !archive.segments.some(({ wal }) => wal === marked)
-    if (!own || hasOwnWal(manifest)) return { stop: { name: restorePoint }, timeline: base.timeline, archive, own }
+    if (!own || hasBundledWal(manifest)) return { stop: { name: restorePoint }, timeline: base.timeline, archive, own }
   }
   return { stop: { immediate: true }, timeline: base.timeline, archive, own: !manifest.reference }
 }
 
 /** Throws INTEGRITY if the engine's manifest of the backup differs from the digest in the recovery point. */
-async function requireSameSet(engine: RestoreEngine, { label, manifestDigest }: BackupFacts): Promise<void> {
+async function requireSameBackup(engine: RestoreEngine, { label, manifestDigest }: PhysicalBackup): Promise<void> {
   const found = await engine.manifestDigest(label)
   if (found === manifestDigest) return
   throw new HoldfastError('INTEGRITY', `the engine's manifest of ${label} is not the one that was recorded`, {
@@ -187,32 +209,42 @@ async function requireSameSet(engine: RestoreEngine, { label, manifestDigest }: 
   })
 }
 
-interface Replaying {
+interface ReplayOptions {
   dataDir: string
   workDir: string
   connection: string
-  stop: Stop
+  stop: RecoveryStop
   timeline: TargetTimeline
   /** Directory of the bundled segments, which the archive may no longer have. */
   ownWal: string | undefined
-  guard: Guard
+  guard: RestoreCommandGuard
 }
 
-async function replay(on: Restoring, engine: RestoreEngine, context: DriverContext, place: Replaying): Promise<StoppedAt> {
-  const { dataDir, connection, stop } = place
+async function replay(
+  setup: PhysicalRestoreSetup,
+  engine: RestoreEngine,
+  context: DriverContext,
+  options: ReplayOptions,
+): Promise<ReplayStopPosition> {
+  const { dataDir, connection, stop } = options
   const logFile = `${dataDir}.log`
-  let follow = settingsToFollow(await readControlData({ dataDir, binDir: on.binDir, osUser: on.osUser }))
-  for (let start = 0; start <= RAISES; start++) {
-    await writeSettings(
+  let requiredSettings = getRequiredSettings(await readControlData({ dataDir, binDir: setup.binDir, osUser: setup.osUser }))
+  for (let start = 0; start <= MAX_SETTING_RESTARTS; start++) {
+    await writeAutoConf(
       dataDir,
-      { ...COPY_SETTINGS, ...follow, restore_command: restoreCommand(engine, place), ...recoverySettings(stop, place.timeline) },
-      on.osUser,
+      {
+        ...RESTORED_INSTANCE_SETTINGS,
+        ...requiredSettings,
+        restore_command: restoreCommand(engine, options),
+        ...recoverySettings(stop, options.timeline),
+      },
+      setup.osUser,
     )
     const log = followLog(logFile, start === 0 ? 0 : await sizeOf(logFile))
-    const instance = { dataDir, binDir: on.binDir, osUser: on.osUser, logFile, timeoutMs: START_MS, signal: context.signal }
+    const instance = { dataDir, binDir: setup.binDir, osUser: setup.osUser, logFile, timeoutMs: START_TIMEOUT_MS, signal: context.signal }
     const outcome = await startInstance(instance).then(
       () =>
-        awaitStop({
+        awaitReplayStop({
           dataDir,
           connection,
           log,
@@ -221,31 +253,31 @@ async function replay(on: Restoring, engine: RestoreEngine, context: DriverConte
           onProgress: context.onProgress,
         }),
       async (error: unknown) => {
-        const said = await log()
-        if (Object.keys(said.raised).length > 0) return { raised: said.raised }
-        if (error instanceof HoldfastError && error.code === 'PROCESS_FAILED') throw replayFailure(said, dataDir, error)
+        const logged = await log()
+        if (Object.keys(logged.raised).length > 0) return { raised: logged.raised }
+        if (error instanceof HoldfastError && error.code === 'PROCESS_FAILED') throw replayFailure(logged, dataDir, error)
         throw error
       },
     )
     if (!('raised' in outcome)) return outcome
-    follow = { ...follow, ...outcome.raised }
+    requiredSettings = { ...requiredSettings, ...outcome.raised }
     await stopInstance({ dataDir })
   }
-  throw new HoldfastError('SOURCE_UNFIT', `the source raised its limits more than ${RAISES} times before the target`, {
+  throw new HoldfastError('SOURCE_UNFIT', `the source raised its limits more than ${MAX_SETTING_RESTARTS} times before the target`, {
     object: dataDir,
-    details: follow,
+    details: requiredSettings,
     next: 'begin with a later recovery point',
   })
 }
 
-function restoreCommand(engine: RestoreEngine, place: Replaying): string {
-  return place.guard(`${ownFirst(place.ownWal)}${engine.restoreCommand(place)}`)
+function restoreCommand(engine: RestoreEngine, options: ReplayOptions): string {
+  return options.guard(`${bundledWalCommandPrefix(options.ownWal)}${engine.restoreCommand(options)}`)
 }
 
 /** Returns a prefix for `restore_command` that copies a segment from the bundled WAL if it exists there. */
-export function ownFirst(ownWal: string | undefined): string {
-  if (ownWal === undefined) return ''
-  const file = `${shellWord(ownWal).replaceAll('%', '%%')}/%f`
+export function bundledWalCommandPrefix(bundledWalDir: string | undefined): string {
+  if (bundledWalDir === undefined) return ''
+  const file = `${quoteShellArg(bundledWalDir).replaceAll('%', '%%')}/%f`
   return `[ -e ${file} ] && exec cp ${file} "%p"; `
 }
 
@@ -254,7 +286,12 @@ async function sizeOf(file: string): Promise<number> {
 }
 
 /** Throws TARGET_NOT_REACHED if replay went past the target or, for `latest`, ended before the newest archived segment. */
-function requireReached(stopped: StoppedAt, to: RestoreTarget | undefined, archive: Archive, timeline: number): void {
+function requireTargetReached(
+  stopped: ReplayStopPosition,
+  to: ReplayStopTarget | undefined,
+  archive: WalArchiveListing,
+  timeline: number,
+): void {
   if (!to) return
   const past =
     (to.time !== undefined && stopped.time !== undefined && Date.parse(stopped.time) > Date.parse(to.time)) ||
@@ -282,7 +319,7 @@ function requireReached(stopped: StoppedAt, to: RestoreTarget | undefined, archi
 const lastReplayed = (reason: string) => /[0-9A-F]{24}/.exec(reason)?.[0] ?? ''
 
 /** Promotes an instance that is paused at its recovery target by resuming replay. */
-export async function promote(connection: string, signal: AbortSignal): Promise<void> {
+export async function promoteRestoredInstance(connection: string, signal: AbortSignal): Promise<void> {
   await withClient(connection, {}, async (client) => {
     const recovering = async () =>
       (await client.query<{ recovering: boolean }>('select pg_is_in_recovery() as recovering')).rows[0]?.recovering

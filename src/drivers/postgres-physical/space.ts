@@ -3,7 +3,7 @@ import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 
 /** Extra space for the WAL that replay writes. */
-const WAL_ROOM = 256 * 1024 * 1024
+const WAL_HEADROOM_BYTES = 256 * 1024 * 1024
 
 /**
  * Checks that the file system of `dir` has room for `bytes` plus 5% and 256 MiB of WAL. `dir` does not have to exist.
@@ -11,21 +11,21 @@ const WAL_ROOM = 256 * 1024 * 1024
  * @param alternative - Suggestion for the error's hint, in addition to freeing space.
  * @throws SPACE_SHORT if there is too little free space.
  */
-export async function requireSpace(dir: string, bytes: number, otherwise = 'choose another scratchDir'): Promise<void> {
-  const needed = Math.ceil(bytes * 1.05) + WAL_ROOM
-  const found = await nearest(dir)
+export async function requireSpace(dir: string, bytes: number, alternative = 'choose another scratchDir'): Promise<void> {
+  const needed = Math.ceil(bytes * 1.05) + WAL_HEADROOM_BYTES
+  const found = await statNearestFileSystem(dir)
   const free = found.bavail * found.bsize
   if (free >= needed) return
-  throw new HoldfastError('SPACE_SHORT', `${dir} has ${mib(free)} free and the restore needs ${mib(needed)}`, {
+  throw new HoldfastError('SPACE_SHORT', `${dir} has ${formatMiB(free)} free and the restore needs ${formatMiB(needed)}`, {
     object: dir,
-    next: `free ${mib(needed - free)} there, or ${otherwise}`,
+    next: `free ${formatMiB(needed - free)} there, or ${alternative}`,
     details: { free, needed },
   })
 }
 
-async function nearest(path: string): Promise<{ bavail: number; bsize: number }> {
+async function statNearestFileSystem(path: string): Promise<{ bavail: number; bsize: number }> {
   const found = await statfs(path).catch(() => undefined)
-  return found ?? nearest(dirname(path))
+  return found ?? statNearestFileSystem(dirname(path))
 }
 
-const mib = (bytes: number) => `${Math.ceil(bytes / 1024 / 1024)} MiB`
+const formatMiB = (bytes: number) => `${Math.ceil(bytes / 1024 / 1024)} MiB`

@@ -2,32 +2,32 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { parseLsn } from '../../core/wal.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, Finding, Target, UserAssertion } from '../driver.ts'
-import { userAssertions } from '../postgres-common/assertions.ts'
-import { collationFinding } from '../postgres-common/collations.ts'
+import type { DriverContext, HealthCheckResult, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import { runUserChecks } from '../postgres-common/assertions.ts'
+import { checkCollations } from '../postgres-common/collations.ts'
 import { compareContent } from '../postgres-common/compare.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { startInstance, stopInstance } from '../postgres-common/instance.ts'
-import { postgresUser } from '../postgres-common/folder.ts'
-import { patientEnvironment } from '../postgres-common/session.ts'
+import { resolvePostgresUser } from '../postgres-common/folder.ts'
+import { longRunningEnvironment } from '../postgres-common/session.ts'
 import { withReaders } from '../postgres-common/readers.ts'
-import { sequencesOf } from '../postgres-common/sequences.ts'
-import { physicalContent } from './barrier.ts'
-import { backupOf } from './bases.ts'
+import { readSequences } from '../postgres-common/sequences.ts'
+import { readPhysicalContent } from './barrier.ts'
+import { getPhysicalBackup } from './bases.ts'
 import { readControlData } from './controldata.ts'
-import type { StoppedAt } from './replay.ts'
-import { promote, STOP_FILE } from './restore.ts'
+import type { ReplayStopPosition } from './replay.ts'
+import { promoteRestoredInstance, STOP_FILE } from './restore.ts'
 
-export interface Verifying {
+export interface PhysicalVerifySetup {
   binDir: string
   osUser?: string | undefined
 }
-export interface VerifyOptions {
+export interface PhysicalVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
 /**
@@ -37,27 +37,27 @@ export interface VerifyOptions {
  * @returns One result per check. A failed check does not throw.
  */
 export async function verifyPhysical(
-  on: Verifying,
+  setup: PhysicalVerifySetup,
   context: DriverContext,
   manifest: Manifest,
-  target: Target,
-  options: VerifyOptions,
-): Promise<Assertion[]> {
-  const collations = await withClient(target.connection, {}, collationFinding)
+  target: RestoredInstance,
+  options: PhysicalVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const collations = await withClient(target.connection, {}, checkCollations)
   const found = [
-    ...(collations.ok ? [] : [notJudged(collations)]),
-    ...(await positionAssertions(manifest, target)),
-    ...(await contentAssertions(on, context, manifest, target)),
-    ...(await userAssertions(target.connection, options.assertions, context.signal)),
+    ...(collations.ok ? [] : [informationalCheck(collations)]),
+    ...(await checkReplayPosition(manifest, target)),
+    ...(await checkContents(setup, context, manifest, target)),
+    ...(await runUserChecks(target.connection, options.assertions, context.signal)),
   ]
-  return options.depth === 'full' ? [...found, ...(await engineAssertions(on, context, target, collations))] : found
+  return options.depth === 'full' ? [...found, ...(await checkPagesAndIndexes(setup, context, target, collations))] : found
 }
 
 /**
  * Reports different collation versions without failing, because the backup itself is intact. pg_amcheck decides whether the indexes are
  * valid on this host.
  */
-const notJudged = ({ name, detail }: Finding): Assertion => ({
+const informationalCheck = ({ name, detail }: HealthCheckResult): VerificationCheck => ({
   name: `${name} (not judged)`,
   ok: true,
   expected: 'the versions that indexes were made with',
@@ -65,9 +65,9 @@ const notJudged = ({ name, detail }: Finding): Assertion => ({
 })
 
 /** Checks the system identifier and that replay stopped exactly at the recorded position. */
-async function positionAssertions(manifest: Manifest, target: Target): Promise<Assertion[]> {
+async function checkReplayPosition(manifest: Manifest, target: RestoredInstance): Promise<VerificationCheck[]> {
   const { consistency } = manifest
-  const stop = await recordedStop(target)
+  const stop = await readRecordedStop(target)
   const actual = await withClient(
     target.connection,
     {},
@@ -79,7 +79,7 @@ async function positionAssertions(manifest: Manifest, target: Target): Promise<A
       ).rows[0],
   )
   const lsn = actual?.lsn ?? stop?.lsn ?? 'unknown'
-  const found: Assertion[] = [
+  const found: VerificationCheck[] = [
     {
       name: 'database system',
       ok: actual?.system === consistency.systemId,
@@ -99,7 +99,7 @@ async function positionAssertions(manifest: Manifest, target: Target): Promise<A
       { name: 'position', ok: lsn === consistency.lsn, expected: consistency.lsn ?? 'unknown', actual: lsn },
     ]
   }
-  const end = String(backupOf(manifest).lsnStop ?? consistency.lsn ?? '0/0')
+  const end = String(getPhysicalBackup(manifest).lsnStop ?? consistency.lsn ?? '0/0')
   return [
     ...found,
     {
@@ -111,31 +111,31 @@ async function positionAssertions(manifest: Manifest, target: Target): Promise<A
   ]
 }
 
-async function recordedStop(target: Target): Promise<StoppedAt | undefined> {
+async function readRecordedStop(target: RestoredInstance): Promise<ReplayStopPosition | undefined> {
   const text = await readFile(join(target.dir, STOP_FILE), 'utf8').catch(() => undefined)
-  return text === undefined ? undefined : (JSON.parse(text) as StoppedAt)
+  return text === undefined ? undefined : (JSON.parse(text) as ReplayStopPosition)
 }
 
-async function contentAssertions(
-  { binDir }: Verifying,
+async function checkContents(
+  { binDir }: PhysicalVerifySetup,
   { signal, onProgress }: DriverContext,
   manifest: Manifest,
-  { connection, kind }: Target,
-): Promise<Assertion[]> {
+  { connection, kind }: RestoredInstance,
+): Promise<VerificationCheck[]> {
   const { content } = manifest
   if (kind === 'beside') return []
-  if (!content) return [await canary(connection)]
+  if (!content) return [await checkRelationsOpen(connection)]
   return withReaders(connection, { signal }, async ({ clients: [reader] }) => {
     const client = reader as Client
     const options = { binDir, signal, onProgress: () => onProgress({ phase: 'contents' }) }
     // The same pg_dump prints the schema of the source and of the restored instance, so the two are comparable.
-    const actual = { ...(await physicalContent(client, connection, options)), sequences: await sequencesOf(client) }
+    const actual = { ...(await readPhysicalContent(client, connection, options)), sequences: await readSequences(client) }
     return compareContent(content, actual, { sequences: 'replayed' })
   })
 }
 
 /** Fallback for a backup without a barrier, whose contents cannot be compared: opens every relation. The name of the check says so. */
-async function canary(connection: string): Promise<Assertion> {
+async function checkRelationsOpen(connection: string): Promise<VerificationCheck> {
   const name = 'canary (no barrier: contents not compared)'
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ relations: number }>(
@@ -149,47 +149,50 @@ async function canary(connection: string): Promise<Assertion> {
  * Runs pg_amcheck and pg_checksums. They must run after all other checks, because pg_amcheck installs an extension and pg_checksums needs a
  * stopped server.
  */
-async function engineAssertions(
-  on: Verifying,
+async function checkPagesAndIndexes(
+  setup: PhysicalVerifySetup,
   context: DriverContext,
-  { connection, dir }: Target,
-  collations: Finding,
-): Promise<Assertion[]> {
+  { connection, dir }: RestoredInstance,
+  collations: HealthCheckResult,
+): Promise<VerificationCheck[]> {
   const { signal, onProgress } = context
   const dataDir = join(dir, 'data')
-  await promote(connection, signal)
+  await promoteRestoredInstance(connection, signal)
   onProgress({ phase: 'amcheck' })
-  const env = await withClient(connection, {}, (client) => patientEnvironment(client, connection, { writes: true }))
+  const env = await withClient(connection, {}, (client) => longRunningEnvironment(client, connection, { writes: true }))
   const amcheck = await run(
-    { program: join(on.binDir, 'pg_amcheck'), args: ['--all', '--install-missing', '--heapallindexed', '--jobs=2'], env },
+    { program: join(setup.binDir, 'pg_amcheck'), args: ['--all', '--install-missing', '--heapallindexed', '--jobs=2'], env },
     { accept: [0, 1, 2], signal },
   )
-  const found: Assertion[] = [
+  const found: VerificationCheck[] = [
     {
       name: 'amcheck',
       ok: amcheck.exitCode === 0,
       expected: 'no damage in tables and indexes',
-      actual: `${words(amcheck, 'no damage in tables and indexes')}${amcheck.exitCode === 0 || collations.ok ? '' : `. ${collations.detail}`}`,
+      actual: `${summarizeOutput(amcheck, 'no damage in tables and indexes')}${amcheck.exitCode === 0 || collations.ok ? '' : `. ${collations.detail}`}`,
     },
   ]
-  const control = await readControlData({ dataDir, binDir: on.binDir, osUser: on.osUser })
+  const control = await readControlData({ dataDir, binDir: setup.binDir, osUser: setup.osUser })
   if (control['Data page checksum version'] === '0') return found
   onProgress({ phase: 'page checksums' })
   await stopInstance({ dataDir })
   const sums = await run(
     {
-      program: join(on.binDir, 'pg_checksums'),
+      program: join(setup.binDir, 'pg_checksums'),
       args: ['--check', '-D', dataDir],
-      user: postgresUser(on.osUser),
+      user: resolvePostgresUser(setup.osUser),
       env: { LC_ALL: 'C' },
       cwd: '/',
     },
     { accept: [0, 1], signal },
   )
-  await startInstance({ dataDir, binDir: on.binDir, osUser: on.osUser, signal })
-  return [...found, { name: 'page checksums', ok: sums.exitCode === 0, expected: 'no bad page', actual: words(sums, 'no bad page') }]
+  await startInstance({ dataDir, binDir: setup.binDir, osUser: setup.osUser, signal })
+  return [
+    ...found,
+    { name: 'page checksums', ok: sums.exitCode === 0, expected: 'no bad page', actual: summarizeOutput(sums, 'no bad page') },
+  ]
 }
 
-function words({ exitCode, stdout, stderr }: { exitCode: number; stdout: string; stderr: string }, well: string): string {
-  return exitCode === 0 ? well : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ')
+function summarizeOutput({ exitCode, stdout, stderr }: { exitCode: number; stdout: string; stderr: string }, successText: string): string {
+  return exitCode === 0 ? successText : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ')
 }

@@ -7,10 +7,10 @@ import { blake3 } from '@napi-rs/blake-hash'
 // Node supports `JSON.rawJSON`, but the TypeScript library types do not declare it yet.
 const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown }
 
-export type PointId = number | bigint | string
+export type QdrantPointId = number | bigint | string
 
-export interface Point {
-  id: PointId
+export interface QdrantPoint {
+  id: QdrantPointId
   payload: Record<string, unknown>
   vector: unknown
   /** Set only in collections with custom sharding. */
@@ -21,12 +21,12 @@ export interface Point {
  * Serializes a value with keys sorted at every depth, because Qdrant returns named vectors in any order. Preserves 64-bit integers, which
  * the client returns as BigInts and the canonical JSON package does not support.
  */
-export const canonicalJson = (value: unknown): string => JSON.stringify(ordered(value))
+export const canonicalJson = (value: unknown): string => JSON.stringify(sortKeys(value))
 
-export const digestOf = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
+export const digestJson = (value: unknown): string => blake3(canonicalJson(value)).toString('hex')
 
 /** Normalizes a point returned by the API. */
-export function pointOf({
+export function normalizePoint({
   id,
   payload,
   vector,
@@ -36,11 +36,11 @@ export function pointOf({
   payload?: unknown
   vector?: unknown
   shard_key?: unknown
-}): Point {
+}): QdrantPoint {
   return {
-    id: id as PointId,
-    payload: (payload ?? {}) as Point['payload'],
-    vector: withSparseInOrder(vector ?? {}),
+    id: id as QdrantPointId,
+    payload: (payload ?? {}) as QdrantPoint['payload'],
+    vector: sortSparseVectors(vector ?? {}),
     ...(shard_key !== undefined && shard_key !== null && { shard_key }),
   }
 }
@@ -53,24 +53,24 @@ export function parseJson(text: string): unknown {
   )
 }
 
-function ordered(value: unknown): unknown {
+function sortKeys(value: unknown): unknown {
   if (typeof value === 'bigint') return rawJSON(String(value))
   if (typeof value !== 'object' || value === null) return value
   // Fast path for vectors, which make up most of the data.
-  if (Array.isArray(value)) return value.every((one) => typeof one === 'number') ? value : value.map(ordered)
+  if (Array.isArray(value)) return value.every((one) => typeof one === 'number') ? value : value.map(sortKeys)
   const entries = Object.entries(value).filter(([, one]) => one !== undefined)
-  return Object.fromEntries(entries.sort(([a], [b]) => (a < b ? -1 : 1)).map(([key, one]) => [key, ordered(one)]))
+  return Object.fromEntries(entries.sort(([a], [b]) => (a < b ? -1 : 1)).map(([key, one]) => [key, sortKeys(one)]))
 }
 
-interface Sparse {
+interface SparseVector {
   indices: number[]
   values: number[]
 }
-const isSparse = (vector: unknown): vector is Sparse =>
+const isSparse = (vector: unknown): vector is SparseVector =>
   typeof vector === 'object' && vector !== null && 'indices' in vector && Array.isArray(vector.indices)
 
 /** Sorts sparse vectors by index, because the order of their index-value pairs has no meaning. */
-function withSparseInOrder(vector: unknown): unknown {
+function sortSparseVectors(vector: unknown): unknown {
   if (typeof vector !== 'object' || vector === null || Array.isArray(vector)) return vector
   const named = Object.entries(vector as Record<string, unknown>).map(([name, one]) => {
     if (!isSparse(one)) return [name, one] as const

@@ -1,44 +1,49 @@
 /** Backs up Qdrant: stores the snapshots in the repository, exports the points and builds the inventory for verification. */
 import { Readable } from 'node:stream'
-import { createOmissions, type Omissions, VANISHED } from '../../core/omissions.ts'
+import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/counts.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { canonicalJson } from './canonical.ts'
 import { findCollection } from './collections.ts'
 import { isStatus } from './errors.ts'
-import { aliasFacts, entryOf, exportEntryOf, factsOf } from './facts.ts'
+import { aliasFacts, collectionInventoryKey, exportInventoryKey, buildCollectionFacts } from './facts.ts'
 import { type AliasesNote, type CollectionNote, readNotes, type SnapshotNote } from './note.ts'
 import { ALIASES, partName, type SnapshotFacts } from './parts.ts'
-import { unchanged } from './sample.ts'
-import { type Content, contentOf, createContentDigest, scroll } from './scroll.ts'
-import type { Server } from './server.ts'
-import { download } from './transfer.ts'
-import { type Nodes, type Work, withNodes } from './work.ts'
+import { filterUnchangedPoints } from './sample.ts'
+import { type CollectionContent, digestCollection, createContentDigest, scrollPoints } from './scroll.ts'
+import type { QdrantServer } from './server.ts'
+import { downloadSnapshot } from './transfer.ts'
+import { type QdrantNodes, type QdrantContext, withNodes } from './work.ts'
 
-interface Capturing {
-  work: Work
+interface BackupState {
+  work: QdrantContext
   context: DriverContext
-  nodes: Nodes
+  nodes: QdrantNodes
   sink: ArtifactSink
   warnings: string[]
-  omissions: Omissions
+  omissions: OmissionCollector
 }
 
-interface Taken {
+interface BackupPart {
   artifacts: Artifact[]
   inventory: Inventory
 }
 
-export async function capture(work: Work, context: DriverContext, request: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
+export async function backupCollections(
+  work: QdrantContext,
+  context: DriverContext,
+  request: BackupRequest,
+  sink: ArtifactSink,
+): Promise<BackupOutput> {
   return withNodes(work, context.signal, async (nodes) => {
-    const { collections, snapshots, aliases, warnings, omissions } = await notesOf(nodes[0], request)
-    const capturing: Capturing = { work, context, nodes, sink, warnings, omissions }
-    const taken: Taken[] = [await takeAliases(capturing, aliases)]
+    const { collections, snapshots, aliases, warnings, omissions } = await readAttemptNotes(nodes[0], request)
+    const capturing: BackupState = { work, context, nodes, sink, warnings, omissions }
+    const taken: BackupPart[] = [await storeAliases(capturing, aliases)]
     for (const note of collections) {
       const own = snapshots.filter(({ collection }) => collection === note.collection)
-      taken.push((await takeCollection(capturing, note, own)) ?? { artifacts: [], inventory: {} })
+      taken.push((await backupCollection(capturing, note, own)) ?? { artifacts: [], inventory: {} })
     }
     const artifacts = taken.flatMap((one) => one.artifacts)
     const inventory: Inventory = Object.assign({}, ...taken.map((one) => one.inventory))
@@ -52,7 +57,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
         ...(times.length > 0 && { until: times.at(-1) }),
         nodes: [...new Map(snapshots.map(({ node, peer }) => [peer, node]))].map(([peer, node]) => ({ node, peer })),
       },
-      counts: { points: sumFacts(inventory, entryOf(''), 'points', 'points from') },
+      counts: { points: sumFacts(inventory, collectionInventoryKey(''), 'points', 'points from') },
       sizeBytes: artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0),
       fileCount: artifacts.length,
       warnings,
@@ -61,7 +66,7 @@ export async function capture(work: Work, context: DriverContext, request: Captu
   })
 }
 
-async function notesOf(server: Server, { id, snapshot }: CaptureRequest) {
+async function readAttemptNotes(server: QdrantServer, { id, snapshot }: BackupRequest) {
   const { notes, attempt } = snapshot ?? {}
   const written = typeof notes === 'string' ? await readNotes(server, notes) : undefined
   if (!written)
@@ -82,33 +87,33 @@ async function notesOf(server: Server, { id, snapshot }: CaptureRequest) {
   }
 }
 
-async function takeAliases({ sink }: Capturing, aliases: AliasesNote['aliases']): Promise<Taken> {
+async function storeAliases({ sink }: BackupState, aliases: AliasesNote['aliases']): Promise<BackupPart> {
   const artifact = await sink.storeBytes({ part: ALIASES, role: ALIASES, required: true, bytes: Buffer.from(canonicalJson(aliases)) })
   return { artifacts: [artifact], inventory: { aliases: aliasFacts(aliases) } }
 }
 
 /** Backs up one collection. Records an omission and returns undefined if the collection was deleted meanwhile. */
-async function takeCollection(capturing: Capturing, note: CollectionNote, snapshots: SnapshotNote[]): Promise<Taken | undefined> {
+async function backupCollection(capturing: BackupState, note: CollectionNote, snapshots: SnapshotNote[]): Promise<BackupPart | undefined> {
   const { collection, info } = note
   const { nodes, sink, warnings } = capturing
   try {
     const files: Artifact[] = []
-    for (const snapshot of snapshots) files.push(await takeSnapshot(capturing, snapshot, snapshots.length > 1))
-    const look = await takePoints(capturing, note)
+    for (const snapshot of snapshots) files.push(await storeSnapshot(capturing, snapshot, snapshots.length > 1))
+    const scan = await scanPoints(capturing, note)
     // Keep only the sample points that are the same before and after the snapshot.
-    const sample = await unchanged(nodes[0], collection, note.sample)
+    const sample = await filterUnchangedPoints(nodes[0], collection, note.sample)
     const store = (role: 'config' | 'sample', text: string) =>
       sink.storeBytes({ part: partName(collection, role), role, required: true, bytes: Buffer.from(text) })
-    const facts = factsOf(note, look.content, sample.length)
-    if (facts['payloads'] === undefined) warnings.push(notCompared(capturing.work, note))
+    const facts = buildCollectionFacts(note, scan.content, sample.length)
+    if (facts['payloads'] === undefined) warnings.push(describeLimitedVerification(capturing.work, note))
     return {
       artifacts: [
         ...files,
         await store('config', canonicalJson(info)),
         ...(sample.length > 0 ? [await store('sample', sample.map((point) => `${canonicalJson(point)}\n`).join(''))] : []),
-        ...look.artifacts,
+        ...scan.artifacts,
       ],
-      inventory: { [entryOf(collection)]: facts, ...look.inventory },
+      inventory: { [collectionInventoryKey(collection)]: facts, ...scan.inventory },
     }
   } catch (error) {
     if (!isStatus(error, 404) || (await findCollection(nodes[0], collection))) throw error
@@ -117,18 +122,18 @@ async function takeCollection(capturing: Capturing, note: CollectionNote, snapsh
   }
 }
 
-function notCompared({ config }: Work, { collection, content }: CollectionNote): string {
+function describeLimitedVerification({ config }: QdrantContext, { collection, content }: CollectionNote): string {
   return content
     ? `${collection} changed during the backup, so a verification compares only the number of points and a sample`
     : `${collection} has more than ${config.compare.digestUpTo} points, so a verification compares only their number and a sample. To compare all, raise compare.digestUpTo`
 }
 
-async function takeSnapshot({ nodes, sink, context }: Capturing, note: SnapshotNote, several: boolean): Promise<Artifact> {
+async function storeSnapshot({ nodes, sink, context }: BackupState, note: SnapshotNote, several: boolean): Promise<Artifact> {
   const { collection, made, peer, shards } = note
   const node = nodes.find(({ url }) => url === note.node)
   if (!node || !made) throw new HoldfastError('SOURCE_UNFIT', `${note.node} is no longer a node of the source`, { object: note.node })
   context.onProgress({ phase: `snapshot of ${collection}`, totalBytes: made.size })
-  const stream = await download(node, collection, made)
+  const stream = await downloadSnapshot(node, collection, made)
   const artifact = await sink.storeStream({
     part: partName(collection, 'snapshot', several ? peer : undefined),
     role: 'snapshot',
@@ -139,14 +144,14 @@ async function takeSnapshot({ nodes, sink, context }: Capturing, note: SnapshotN
   return { ...artifact, ...facts }
 }
 
-interface Look {
+interface PointScan {
   artifacts: Artifact[]
   inventory: Inventory
-  content?: Content
+  content?: CollectionContent
 }
 
 /** Reads all points again after the snapshot, to detect changes. If the export is enabled, the same pass writes it. */
-async function takePoints(capturing: Capturing, note: CollectionNote): Promise<Look> {
+async function scanPoints(capturing: BackupState, note: CollectionNote): Promise<PointScan> {
   const { work, context, nodes, omissions } = capturing
   const { collection, content: before } = note
   const { enabled, optional, batchSize } = work.config.export
@@ -160,14 +165,18 @@ async function takePoints(capturing: Capturing, note: CollectionNote): Promise<L
       omissions.add({ cause: 'unavailable', reason: messageOf(error) }, [`the export of ${collection}`])
     }
   }
-  return { artifacts: [], inventory: {}, ...(before && { content: await contentOf(nodes[0], options) }) }
+  return { artifacts: [], inventory: {}, ...(before && { content: await digestCollection(nodes[0], options) }) }
 }
 
-async function exportPoints({ nodes, sink }: Capturing, options: Parameters<typeof scroll>[1], required: boolean): Promise<Look> {
+async function exportPoints(
+  { nodes, sink }: BackupState,
+  options: Parameters<typeof scrollPoints>[1],
+  required: boolean,
+): Promise<PointScan> {
   const { collection } = options
   const digest = createContentDigest()
   async function* lines() {
-    for await (const point of scroll(nodes[0], options)) {
+    for await (const point of scrollPoints(nodes[0], options)) {
       digest.add(point)
       yield `${canonicalJson(point)}\n`
     }
@@ -175,5 +184,5 @@ async function exportPoints({ nodes, sink }: Capturing, options: Parameters<type
   const stream = Readable.from(lines(), { objectMode: false })
   const artifact = await sink.storeStream({ part: partName(collection, 'export'), role: 'export', required, stream })
   const content = digest.content()
-  return { artifacts: [artifact], inventory: { [exportEntryOf(collection)]: { ...content } }, content }
+  return { artifacts: [artifact], inventory: { [exportInventoryKey(collection)]: { ...content } }, content }
 }

@@ -1,6 +1,6 @@
 /** Configuration schema for Qdrant sources: a single server or the nodes of a cluster. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z
@@ -8,16 +8,16 @@ const serverUrl = z
   .regex(/^https?:\/\/[^@/?#]+(\/[^?#]*)?$/, 'write a server as http://host:6333 or https://host, without a key')
   .describe('address like https://qdrant:6333')
 
-const assertion = z.union([
+const userCheckSchema = z.union([
   z.strictObject({
-    name: assertionName,
+    name: checkNameSchema,
     collection: z.string(),
     filter: z.record(z.string(), z.unknown()).optional().describe('filter of Qdrant: { must: [{ key: city, match: { value: Bern } }] }'),
     atLeast: z.number().int().nonnegative().default(1).describe('how many points must exist'),
     atMost: z.number().int().nonnegative().optional(),
   }),
   z.strictObject({
-    name: assertionName,
+    name: checkNameSchema,
     collection: z.string(),
     point: z.union([z.number().int().nonnegative(), z.string()]).describe('id of a point'),
     payload: z.record(z.string(), z.unknown()).default({}).describe('fields that it must have, with their values'),
@@ -26,9 +26,9 @@ const assertion = z.union([
 
 const shape = z.strictObject({
   driver: z.literal('qdrant'),
-  ...everySource,
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(assertion),
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(userCheckSchema),
   url: serverUrl.optional().describe('address of a single server'),
   nodes: z.array(serverUrl).min(1).optional().describe('addresses of all nodes of a cluster'),
   apiKey: secret.optional().describe('API key with write access; a secret reference'),

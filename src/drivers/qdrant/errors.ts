@@ -2,11 +2,11 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 
 /** Returns the error for an HTTP status. Messages name the server and never include the API key. */
-export function refusal(url: string, what: string, status: number, said: string): HoldfastError {
-  const message = `${url}: ${what}: ${said || `status ${status}`}`
+export function createHttpError(url: string, what: string, status: number, serverMessage: string): HoldfastError {
+  const message = `${url}: ${what}: ${serverMessage || `status ${status}`}`
   const about = { object: url, details: { status } }
   if (status === 401)
-    return new HoldfastError('SOURCE_UNREACHABLE', `${url} rejects the API key: ${said}`, {
+    return new HoldfastError('SOURCE_UNREACHABLE', `${url} rejects the API key: ${serverMessage}`, {
       ...about,
       retryable: false,
       next: 'check apiKey and scratch.apiKey of the source',
@@ -14,7 +14,7 @@ export function refusal(url: string, what: string, status: number, said: string)
   if (status === 403)
     return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'use a key that may manage collections and snapshots' })
   if (status === 404) return new HoldfastError('NOT_FOUND', message, { ...about, next: 'check that the collection still exists' })
-  if (/no space left|not enough.*space/i.test(said)) return new HoldfastError('SPACE_SHORT', message, about)
+  if (/no space left|not enough.*space/i.test(serverMessage)) return new HoldfastError('SPACE_SHORT', message, about)
   // Retryable: rate limits, timeouts, and errors of the server or a proxy.
   if (status === 429 || status === 408 || status >= 500) return new HoldfastError('SOURCE_UNREACHABLE', message, about)
   return new HoldfastError('SOURCE_UNFIT', message, { ...about, next: 'read the answer of the server in the message; its log has more' })
@@ -23,10 +23,10 @@ export function refusal(url: string, what: string, status: number, said: string)
 export const isStatus = (error: unknown, status: number): boolean => error instanceof HoldfastError && error.details['status'] === status
 
 /** Extracts the error message from a response body: `status.error` from JSON, or the first 500 characters of other text. */
-export function saidBy(body: unknown): string {
+export function extractErrorMessage(body: unknown): string {
   if (typeof body === 'string') {
     try {
-      return saidBy(JSON.parse(body))
+      return extractErrorMessage(JSON.parse(body))
     } catch {
       return body.trim().slice(0, 500)
     }
@@ -35,7 +35,7 @@ export function saidBy(body: unknown): string {
   return typeof status?.error === 'string' ? status.error : ''
 }
 
-export interface Asked {
+export interface QdrantRequestInfo {
   url: string
   what: string
   /** The caller's abort signal. */
@@ -44,7 +44,7 @@ export interface Asked {
 }
 
 /** Converts any error thrown by a request to a `HoldfastError`. */
-export function explained(error: unknown, { url, what, signal, timeout }: Asked): unknown {
+export function toRequestError(error: unknown, { url, what, signal, timeout }: QdrantRequestInfo): unknown {
   if (signal?.aborted) return new HoldfastError('CANCELLED', `${what} was cancelled`, { object: url, cause: error })
   if (error instanceof HoldfastError) return error
   if (timeout?.signal.aborted)
@@ -54,7 +54,7 @@ export function explained(error: unknown, { url, what, signal, timeout }: Asked)
       next: `check the load of the server; if it only needs more time, raise timeouts.${timeout.setting} of the source`,
     })
   const { status, data } = error as { status?: unknown; data?: unknown }
-  if (typeof status === 'number') return refusal(url, what, status, saidBy(data))
+  if (typeof status === 'number') return createHttpError(url, what, status, extractErrorMessage(data))
   const cause = (error as { cause?: unknown }).cause
   return new HoldfastError(
     'SOURCE_UNREACHABLE',

@@ -3,34 +3,38 @@ import type { Schemas } from '@qdrant/js-client-rest'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource, DriverContext } from '../driver.ts'
-import { type Point, parseJson } from './canonical.ts'
-import { type Alias, type CollectionInfo, findCollection } from './collections.ts'
-import { ALIASES, artifactOf, artifactsOf, plainBytesOf } from './parts.ts'
-import type { Server } from './server.ts'
-import { upload } from './transfer.ts'
+import { type QdrantPoint, parseJson } from './canonical.ts'
+import { type CollectionAlias, type CollectionInfo, findCollection } from './collections.ts'
+import { ALIASES, requireArtifact, findArtifacts, requirePlainBytes } from './parts.ts'
+import type { QdrantServer } from './server.ts'
+import { uploadSnapshot } from './transfer.ts'
 
-export interface Filling {
+export interface CollectionLoadContext {
   context: DriverContext
   manifest: Manifest
   source: ArtifactSource
 }
 
-export interface Into {
+export interface SnapshotLoadTarget {
   /** Name of the target collection. */
   name: string
   /** File name of the uploaded snapshot. The server keeps the file until it is deleted. */
   file: string
   /** Returns the server that receives this peer's snapshot. */
-  serverOf(peer: string): Server
+  serverOf(peer: string): QdrantServer
   last?: () => Promise<void>
 }
 
-export async function fillFromSnapshots({ context, manifest, source }: Filling, collection: string, into: Into): Promise<void> {
-  for (const artifact of artifactsOf(manifest, collection, 'snapshot')) {
-    const bytes = plainBytesOf(artifact)
+export async function loadFromSnapshots(
+  { context, manifest, source }: CollectionLoadContext,
+  collection: string,
+  into: SnapshotLoadTarget,
+): Promise<void> {
+  for (const artifact of findArtifacts(manifest, collection, 'snapshot')) {
+    const bytes = requirePlainBytes(artifact)
     context.onProgress({ phase: `restore ${collection}`, totalBytes: bytes })
     context.signal.throwIfAborted()
-    await upload(into.serverOf(String(artifact['peer'])), {
+    await uploadSnapshot(into.serverOf(String(artifact['peer'])), {
       collection: into.name,
       file: into.file,
       bytes,
@@ -48,19 +52,19 @@ const REQUEST_BYTES = 8 * 1024 * 1024
  * Upserts all exported points and keeps existing points with other IDs. If the collection is missing, creates it and calls `made` before
  * writing any point.
  */
-export async function fillFromExport(
-  filling: Filling,
+export async function loadFromExport(
+  filling: CollectionLoadContext,
   collection: string,
-  server: Server,
+  server: QdrantServer,
   { name, made }: { name: string; made?: () => Promise<void> },
 ): Promise<void> {
   const { context, manifest, source } = filling
-  const artifact = artifactOf(manifest, collection, 'export')
+  const artifact = requireArtifact(manifest, collection, 'export')
   if (!(await findCollection(server, name))) {
-    await createLike(server, name, await configOf(filling, collection))
+    await createCollectionFromConfig(server, name, await readCollectionConfig(filling, collection))
     await made?.()
   }
-  let batch: Point[] = []
+  let batch: QdrantPoint[] = []
   let bytes = 0
   let written = 0
   const flush = async () => {
@@ -70,15 +74,15 @@ export async function fillFromExport(
     batch = []
     bytes = 0
   }
-  for await (const line of linesOf((await source.read(artifact)) as AsyncIterable<Buffer>)) {
-    batch.push(parseJson(line) as Point)
+  for await (const line of splitLines((await source.read(artifact)) as AsyncIterable<Buffer>)) {
+    batch.push(parseJson(line) as QdrantPoint)
     bytes += line.length
     if (bytes > REQUEST_BYTES || batch.length >= 1000) await flush()
   }
   await flush()
 }
 
-async function upsert(server: Server, collection_name: string, batch: readonly Point[]): Promise<void> {
+async function upsert(server: QdrantServer, collection_name: string, batch: readonly QdrantPoint[]): Promise<void> {
   const points = batch as unknown as Schemas['PointStruct'][]
   await server.ask(`points into ${collection_name}`, (api, init) => api.upsertPoints({ collection_name, wait: true, points }, init), {
     timeout: 'snapshot',
@@ -86,7 +90,11 @@ async function upsert(server: Server, collection_name: string, batch: readonly P
 }
 
 /** Creates an empty collection with the recorded vectors, settings and payload indexes. */
-async function createLike(server: Server, collection_name: string, { config, payload_schema }: RecordedInfo): Promise<void> {
+async function createCollectionFromConfig(
+  server: QdrantServer,
+  collection_name: string,
+  { config, payload_schema }: RecordedCollectionInfo,
+): Promise<void> {
   const { params, hnsw_config, optimizer_config, wal_config, quantization_config, ...rest } = config
   if (params.sharding_method === 'custom')
     throw new HoldfastError('INPUT_INVALID', `Cannot restore ${collection_name} from its export: it has named shards`, {
@@ -112,39 +120,45 @@ async function createLike(server: Server, collection_name: string, { config, pay
   }
 }
 
-export type RecordedInfo = Pick<CollectionInfo, 'config' | 'payload_schema'>
+export type RecordedCollectionInfo = Pick<CollectionInfo, 'config' | 'payload_schema'>
 
-export async function configOf({ manifest, source }: Pick<Filling, 'manifest' | 'source'>, collection: string): Promise<RecordedInfo> {
-  return parseJson(await textOf(source, artifactOf(manifest, collection, 'config'))) as RecordedInfo
+export async function readCollectionConfig(
+  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
+  collection: string,
+): Promise<RecordedCollectionInfo> {
+  return parseJson(await readArtifactText(source, requireArtifact(manifest, collection, 'config'))) as RecordedCollectionInfo
 }
 
 /** Returns the aliases that pointed to these collections at backup time. */
 export async function recordedAliases(
-  { manifest, source }: Pick<Filling, 'manifest' | 'source'>,
+  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
   collections: readonly string[],
-): Promise<Alias[]> {
+): Promise<CollectionAlias[]> {
   const artifact = manifest.artifacts.find(({ role }) => role === ALIASES)
-  const aliases = artifact ? (parseJson(await textOf(source, artifact)) as Alias[]) : []
+  const aliases = artifact ? (parseJson(await readArtifactText(source, artifact)) as CollectionAlias[]) : []
   return aliases.filter(({ collection_name }) => collections.includes(collection_name))
 }
 
 /** Reads a collection's sample points from the recovery point. */
-export async function sampleOf({ manifest, source }: Pick<Filling, 'manifest' | 'source'>, collection: string): Promise<Point[]> {
-  const [artifact] = artifactsOf(manifest, collection, 'sample')
+export async function readStoredSample(
+  { manifest, source }: Pick<CollectionLoadContext, 'manifest' | 'source'>,
+  collection: string,
+): Promise<QdrantPoint[]> {
+  const [artifact] = findArtifacts(manifest, collection, 'sample')
   if (!artifact) return []
-  return (await textOf(source, artifact))
+  return (await readArtifactText(source, artifact))
     .split('\n')
     .filter(Boolean)
-    .map((line) => parseJson(line) as Point)
+    .map((line) => parseJson(line) as QdrantPoint)
 }
 
-async function textOf(source: ArtifactSource, artifact: Artifact): Promise<string> {
+async function readArtifactText(source: ArtifactSource, artifact: Artifact): Promise<string> {
   const chunks: Buffer[] = []
   for await (const chunk of await source.read(artifact)) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString('utf8')
 }
 
-async function* linesOf(stream: AsyncIterable<Buffer>): AsyncGenerator<string> {
+async function* splitLines(stream: AsyncIterable<Buffer>): AsyncGenerator<string> {
   const decoder = new TextDecoder()
   let rest = ''
   for await (const chunk of stream) {

@@ -5,11 +5,19 @@
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
-import type { PointId } from './canonical.ts'
-import { absent, type Alias, type CollectionInfo, collectionNames, deleteCollection, OWN, type SnapshotDescription } from './collections.ts'
+import type { QdrantPointId } from './canonical.ts'
+import {
+  ignoreNotFound,
+  type CollectionAlias,
+  type CollectionInfo,
+  collectionNames,
+  deleteCollection,
+  INTERNAL_PREFIX,
+  type SnapshotDescription,
+} from './collections.ts'
 import { isStatus } from './errors.ts'
-import type { Content } from './scroll.ts'
-import type { Server } from './server.ts'
+import type { CollectionContent } from './scroll.ts'
+import type { QdrantServer } from './server.ts'
 
 /** A snapshot request. The note is written before the request is sent, so that it survives a killed attempt. */
 export interface SnapshotNote {
@@ -34,14 +42,14 @@ export interface CollectionNote {
   info: Pick<CollectionInfo, 'config' | 'payload_schema'>
   from: number
   to: number
-  content?: Content
+  content?: CollectionContent
   /** IDs and digests of the sample points. */
-  sample: [PointId, string][]
+  sample: [QdrantPointId, string][]
 }
 
 export interface AliasesNote {
   kind: 'aliases'
-  aliases: Alias[]
+  aliases: CollectionAlias[]
 }
 
 /** A warning to include in the recovery point. */
@@ -57,22 +65,22 @@ export interface OmissionNote {
   names: string[]
 }
 
-export type Note = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote | OmissionNote)
+export type BackupNote = { attempt: number } & (SnapshotNote | CollectionNote | AliasesNote | WarningNote | OmissionNote)
 /** A note with its point ID, which is needed to update it. */
-export type Written<T = Note> = T & { key: string }
+export type StoredNote<T = BackupNote> = T & { key: string }
 
-const PREFIX = `${OWN}capture_`
+const PREFIX = `${INTERNAL_PREFIX}capture_`
 
-export const noteName = (source: string, id: string): string => `${PREFIX}${source}_${id}`
+export const notesCollectionName = (source: string, id: string): string => `${PREFIX}${source}_${id}`
 
 /** Returns the IDs of this source's recovery points that still have notes on the server. */
-export async function notedIds(server: Server, source: string): Promise<string[]> {
-  const prefix = noteName(source, '')
+export async function listIdsWithNotes(server: QdrantServer, source: string): Promise<string[]> {
+  const prefix = notesCollectionName(source, '')
   const names = await collectionNames(server)
   return names.filter((name) => name.startsWith(prefix) && parsePointId(name.slice(prefix.length))).map((name) => name.slice(prefix.length))
 }
 
-export async function openNotes(server: Server, collection_name: string): Promise<void> {
+export async function openNotes(server: QdrantServer, collection_name: string): Promise<void> {
   await server
     .ask(`the notes ${collection_name}`, (api, init) => api.createCollection({ collection_name, vectors: {} }, init))
     .catch((error: unknown) => {
@@ -84,7 +92,12 @@ export async function openNotes(server: Server, collection_name: string): Promis
  * Writes a note and waits until it is applied, even if the backup is cancelled.
  * @throws NOT_FOUND if the notes collection has been deleted.
  */
-export async function write(server: Server, collection_name: string, note: Note, key: string = crypto.randomUUID()): Promise<Written> {
+export async function writeNote(
+  server: QdrantServer,
+  collection_name: string,
+  note: BackupNote,
+  key: string = crypto.randomUUID(),
+): Promise<StoredNote> {
   const point = { id: key, vector: {}, payload: { ...note } }
   await server.ask(
     `the notes ${collection_name}`,
@@ -97,20 +110,20 @@ export async function write(server: Server, collection_name: string, note: Note,
 }
 
 /** Reads all notes. Returns undefined if the notes collection does not exist. */
-export async function readNotes(server: Server, collection_name: string): Promise<Written[] | undefined> {
-  const notes: Written[] = []
+export async function readNotes(server: QdrantServer, collection_name: string): Promise<StoredNote[] | undefined> {
+  const notes: StoredNote[] = []
   let offset: string | undefined
   do {
-    const found = await absent(
+    const found = await ignoreNotFound(
       server.ask(`the notes ${collection_name}`, (api, init) =>
         api.scrollPoints({ collection_name, limit: 50, with_payload: true, ...(offset !== undefined && { offset }) }, init),
       ),
     )
     if (!found) return undefined
-    notes.push(...found.points.map(({ id, payload }) => ({ ...(payload as unknown as Note), key: String(id) })))
+    notes.push(...found.points.map(({ id, payload }) => ({ ...(payload as unknown as BackupNote), key: String(id) })))
     offset = (found.next_page_offset ?? undefined) as string | undefined
   } while (offset !== undefined)
   return notes
 }
 
-export const removeNotes = (server: Server, collection_name: string): Promise<void> => deleteCollection(server, collection_name)
+export const removeNotes = (server: QdrantServer, collection_name: string): Promise<void> => deleteCollection(server, collection_name)

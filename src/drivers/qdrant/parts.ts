@@ -1,11 +1,11 @@
 /** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { RestoreChoice } from '../driver.ts'
+import type { DriverRestoreOptions } from '../driver.ts'
 
-export type Role = 'snapshot' | 'config' | 'sample' | 'export'
+export type QdrantArtifactRole = 'snapshot' | 'config' | 'sample' | 'export'
 
-export const partName = (collection: string, role: Role, peer?: string): string =>
+export const partName = (collection: string, role: QdrantArtifactRole, peer?: string): string =>
   `collections/${encodeURIComponent(collection)}/${role}${peer === undefined ? '' : `.${peer}`}`
 
 export const ALIASES = 'aliases'
@@ -18,18 +18,18 @@ export interface SnapshotFacts {
   shards: string
 }
 
-export const collectionOf = ({ part }: Artifact): string => decodeURIComponent(part.split('/')[1] ?? '')
+export const getArtifactCollection = ({ part }: Artifact): string => decodeURIComponent(part.split('/')[1] ?? '')
 
 /** Returns the collection names of a recovery point, in manifest order. */
-export const collectionsIn = ({ artifacts }: Manifest): string[] => [
-  ...new Set(artifacts.filter(({ role }) => role === 'config').map(collectionOf)),
+export const listStoredCollections = ({ artifacts }: Manifest): string[] => [
+  ...new Set(artifacts.filter(({ role }) => role === 'config').map(getArtifactCollection)),
 ]
 
-export const artifactsOf = ({ artifacts }: Manifest, collection: string, role: Role): Artifact[] =>
-  artifacts.filter((artifact) => artifact.role === role && collectionOf(artifact) === collection)
+export const findArtifacts = ({ artifacts }: Manifest, collection: string, role: QdrantArtifactRole): Artifact[] =>
+  artifacts.filter((artifact) => artifact.role === role && getArtifactCollection(artifact) === collection)
 
-export function artifactOf(manifest: Manifest, collection: string, role: Role): Artifact {
-  const [found] = artifactsOf(manifest, collection, role)
+export function requireArtifact(manifest: Manifest, collection: string, role: QdrantArtifactRole): Artifact {
+  const [found] = findArtifacts(manifest, collection, role)
   if (found) return found
   throw new HoldfastError('NOT_FOUND', `${manifest.source}/${manifest.id} has no ${role} of ${collection}`, {
     object: collection,
@@ -41,7 +41,7 @@ export function artifactOf(manifest: Manifest, collection: string, role: Role): 
 }
 
 /** Returns an artifact's original size in bytes, which an upload needs for its `content-length` header. */
-export function plainBytesOf({ plainBytes, key }: Artifact): number {
+export function requirePlainBytes({ plainBytes, key }: Artifact): number {
   if (plainBytes !== undefined) return plainBytes
   throw new HoldfastError('INTEGRITY', `the manifest does not say how large ${key} is`, { object: key })
 }
@@ -50,8 +50,8 @@ export function plainBytesOf({ plainBytes, key }: Artifact): number {
  * Returns the collections to restore: `parts`, or all by default.
  * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one collection.
  */
-export function wantedOf(manifest: Manifest, { parts, into }: RestoreChoice): string[] {
-  const known = collectionsIn(manifest)
+export function selectCollectionsToRestore(manifest: Manifest, { parts, into }: DriverRestoreOptions): string[] {
+  const known = listStoredCollections(manifest)
   const unknown = parts?.find((part) => !known.includes(part))
   if (unknown !== undefined)
     throw new HoldfastError('INPUT_INVALID', `${manifest.id} has no collection ${unknown}`, {

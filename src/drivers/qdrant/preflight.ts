@@ -1,52 +1,52 @@
 /** Read-only checks that a Qdrant backup can succeed. */
-import type { DriverContext, Preflight } from '../driver.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
 import {
-  type Alias,
-  aliasesOf,
+  type CollectionAlias,
+  listUserAliases,
   type CollectionInfo,
   collectionInfo,
   collectionNames,
-  selected,
-  shardsOf,
-  versionOf,
+  selectCollections,
+  getShardInfo,
+  getServerVersion,
 } from './collections.ts'
-import type { Server } from './server.ts'
-import { type Nodes, type Work, withNodes } from './work.ts'
+import type { QdrantServer } from './server.ts'
+import { type QdrantNodes, type QdrantContext, withNodes } from './work.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
-export async function preflight(work: Work, context: DriverContext): Promise<Preflight> {
+export async function preflight(work: QdrantContext, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
   return withNodes(work, context.signal, async (nodes) => {
     const [first] = nodes
-    const version = await versionOf(first)
+    const version = await getServerVersion(first)
     const all = await collectionNames(first)
-    const aliases = await aliasesOf(first)
-    const names = selected(work.config, all, aliases)
+    const aliases = await listUserAliases(first)
+    const names = selectCollections(work.config, all, aliases)
     const infos: { name: string; info: CollectionInfo }[] = []
     for (const name of names) infos.push({ name, info: await collectionInfo(first, name) })
     const findings = [
-      await nodesFinding(nodes, names),
-      ...(await versionsFinding(nodes, version)),
-      namedFinding(work, all, aliases),
-      statusFinding(infos),
-      await shardsFinding(nodes, names),
-      keyFinding(work, nodes),
+      await checkNodes(nodes, names),
+      ...(await checkNodeVersions(nodes, version)),
+      checkNamedCollections(work, all, aliases),
+      checkStatus(infos),
+      await checkShards(nodes, names),
+      checkKeyEncryption(work, nodes),
     ]
     return {
       versions: { qdrant: version },
-      estimateBytes: infos.reduce((sum, { info }) => sum + estimate(info), 0),
-      findings: findings.filter((finding): finding is Finding => finding !== undefined),
+      estimateBytes: infos.reduce((sum, { info }) => sum + estimateCollectionBytes(info), 0),
+      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
     }
   })
 }
 
 /** Checks that the source lists every cluster node exactly once. Two addresses may lead to the same node. */
-async function nodesFinding(nodes: Nodes, names: readonly string[]): Promise<Finding> {
+async function checkNodes(nodes: QdrantNodes, names: readonly string[]): Promise<PreflightCheck> {
   const cluster = await nodes[0].ask('its cluster', (api, init) => api.clusterStatus({}, init))
   const members = cluster.status === 'enabled' ? Object.keys(cluster.peers).length : nodes.length
   const [name] = names
-  const peers = new Set(name === undefined ? nodes.map(({ url }) => url) : await Promise.all(nodes.map((node) => peerOf(node, name))))
+  const peers = new Set(name === undefined ? nodes.map(({ url }) => url) : await Promise.all(nodes.map((node) => getPeerId(node, name))))
   const ok = peers.size === nodes.length && members === nodes.length
   return {
     name: 'nodes',
@@ -59,10 +59,10 @@ async function nodesFinding(nodes: Nodes, names: readonly string[]): Promise<Fin
   }
 }
 
-const peerOf = async (node: Server, name: string): Promise<string> => String((await shardsOf(node, name)).peer_id)
+const getPeerId = async (node: QdrantServer, name: string): Promise<string> => String((await getShardInfo(node, name)).peer_id)
 
-async function versionsFinding(nodes: readonly Server[], version: string): Promise<Finding[]> {
-  const others = await Promise.all(nodes.slice(1).map(async (node) => ({ url: node.url, version: await versionOf(node) })))
+async function checkNodeVersions(nodes: readonly QdrantServer[], version: string): Promise<PreflightCheck[]> {
+  const others = await Promise.all(nodes.slice(1).map(async (node) => ({ url: node.url, version: await getServerVersion(node) })))
   const different = others.filter((other) => other.version !== version)
   if (others.length === 0) return []
   return [
@@ -77,10 +77,10 @@ async function versionsFinding(nodes: readonly Server[], version: string): Promi
   ]
 }
 
-function namedFinding({ config }: Work, all: readonly string[], aliases: readonly Alias[]): Finding {
+function checkNamedCollections({ config }: QdrantContext, all: readonly string[], aliases: readonly CollectionAlias[]): PreflightCheck {
   const known = [...all, ...aliases.map(({ alias_name }) => alias_name)]
   const missing = config.collections.include.filter((name) => !name.includes('*') && !known.includes(name))
-  const names = selected(config, all, aliases)
+  const names = selectCollections(config, all, aliases)
   const ok = missing.length === 0 && names.length > 0
   return {
     name: 'collections',
@@ -92,7 +92,7 @@ function namedFinding({ config }: Work, all: readonly string[], aliases: readonl
   }
 }
 
-function statusFinding(infos: readonly { name: string; info: CollectionInfo }[]): Finding {
+function checkStatus(infos: readonly { name: string; info: CollectionInfo }[]): PreflightCheck {
   const red = infos.filter(({ info }) => info.status === 'red').map(({ name }) => name)
   return {
     name: 'status',
@@ -104,11 +104,11 @@ function statusFinding(infos: readonly { name: string; info: CollectionInfo }[])
 }
 
 /** Checks that all shards are active, because a snapshot of a dead replica is not worth restoring. */
-async function shardsFinding(nodes: readonly Server[], names: readonly string[]): Promise<Finding> {
+async function checkShards(nodes: readonly QdrantServer[], names: readonly string[]): Promise<PreflightCheck> {
   const broken: string[] = []
   for (const node of nodes)
     for (const name of names) {
-      const { local_shards } = await shardsOf(node, name)
+      const { local_shards } = await getShardInfo(node, name)
       const others = local_shards.filter(({ state }) => state !== 'Active')
       broken.push(...others.map(({ shard_id, state }) => `shard ${shard_id} of ${name} on ${node.url} is ${state}`))
     }
@@ -121,7 +121,7 @@ async function shardsFinding(nodes: readonly Server[], names: readonly string[])
   }
 }
 
-function keyFinding({ config }: Work, nodes: readonly Server[]): Finding | undefined {
+function checkKeyEncryption({ config }: QdrantContext, nodes: readonly QdrantServer[]): PreflightCheck | undefined {
   const open = nodes.filter(({ url }) => url.startsWith('http:') && !/^(127\.|localhost$|\[::1\])/.test(new URL(url).hostname))
   if (config.apiKey === undefined || open.length === 0) return undefined
   return {
@@ -135,7 +135,7 @@ function keyFinding({ config }: Work, nodes: readonly Server[]): Finding | undef
 }
 
 /** Estimates a collection's size in bytes, which Qdrant does not report: 4 bytes per vector dimension and 512 per payload. */
-function estimate({ points_count, config }: CollectionInfo): number {
+function estimateCollectionBytes({ points_count, config }: CollectionInfo): number {
   const { vectors } = config.params
   const sizes = vectors && 'size' in vectors ? [vectors] : Object.values(vectors ?? {})
   const floats = sizes.reduce((sum, vector) => sum + Number((vector as { size?: number } | undefined)?.size ?? 0), 0)

@@ -3,92 +3,96 @@ import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Restored } from '../driver.ts'
-import { makeOwnFolder } from '../common/own-folder.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
+import { createMarkedDir } from '../common/own-folder.ts'
 import { canonicalJson } from './canonical.ts'
-import { versionOf } from './collections.ts'
-import { type Filling, fillFromExport, fillFromSnapshots, sampleOf } from './fill.ts'
-import { artifactsOf, wantedOf } from './parts.ts'
-import { destroy, readScratch, type Scratch, scratchName, tagOf, uploadName, writeScratch } from './scratch.ts'
-import { type Place, type Server, withServer } from './server.ts'
-import { requireTakes } from './versions.ts'
-import { scratchPlace, type Work } from './work.ts'
+import { getServerVersion } from './collections.ts'
+import { type CollectionLoadContext, loadFromExport, loadFromSnapshots, readStoredSample } from './fill.ts'
+import { findArtifacts, selectCollectionsToRestore } from './parts.ts'
+import { destroyScratch, readScratch, type QdrantScratchRecord, scratchName, createTag, uploadName, writeScratch } from './scratch.ts'
+import { type QdrantEndpoint, type QdrantServer, withServer } from './server.ts'
+import { requireSameOrNewerVersion } from './versions.ts'
+import { getScratchEndpoint, type QdrantContext } from './work.ts'
 
-export interface RestoreOptions {
+export interface QdrantRestoreOptions {
   dir: string
   /** True if the instance is restored for use. A damaged snapshot then fails the restore instead of being recorded for verification. */
   promote?: boolean
-  choice?: RestoreChoice
+  choice?: DriverRestoreOptions
 }
 
-export const sampleIn = (dir: string, collection: string): string => join(dir, `sample-${encodeURIComponent(collection)}.ndjson`)
+export const sampleFilePath = (dir: string, collection: string): string => join(dir, `sample-${encodeURIComponent(collection)}.ndjson`)
 
 export async function restoreScratch(
-  work: Work,
+  work: QdrantContext,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, promote = false, choice = {} }: RestoreOptions,
-): Promise<Restored> {
+  { dir, promote = false, choice = {} }: QdrantRestoreOptions,
+): Promise<RestoreOutput> {
   if (choice.into !== undefined)
     throw new HoldfastError('INPUT_INVALID', '--into needs --in-place: it names a new collection on the live server', {
       object: 'into',
       next: 'add --in-place, or leave --into out',
     })
-  const wanted = wantedOf(manifest, choice)
-  await destroy(work, dir)
-  await makeOwnFolder(dir)
-  const place = scratchPlace(work)
-  const scratch: Scratch = {
+  const wanted = selectCollectionsToRestore(manifest, choice)
+  await destroyScratch(work, dir)
+  await createMarkedDir(dir)
+  const place = getScratchEndpoint(work)
+  const scratch: QdrantScratchRecord = {
     url: place.url,
-    tag: tagOf(manifest.id, dir),
+    tag: createTag(manifest.id, dir),
     from: choice.mode === 'upsert' ? 'export' : 'snapshots',
     collections: {},
     damaged: {},
   }
   try {
     await withServer(work, place, context.signal, async (server) => {
-      if (scratch.from === 'snapshots') requireTakes(manifest, await versionOf(server), server.url)
-      requireOneServer(work, manifest, wanted, scratch)
-      for (const collection of wanted) await restoreOne(server, { context, manifest, source }, { collection, dir, scratch, promote })
+      if (scratch.from === 'snapshots') requireSameOrNewerVersion(manifest, await getServerVersion(server), server.url)
+      requireStandaloneScratch(work, manifest, wanted, scratch)
+      for (const collection of wanted) await restoreCollection(server, { context, manifest, source }, { collection, dir, scratch, promote })
     })
   } catch (error) {
     // If the server is unreachable, the directory is kept and still lists the collections to remove.
-    await destroy(work, dir).catch(() => {})
+    await destroyScratch(work, dir).catch(() => {})
     throw orCancelled(error, context.signal, `the restore into ${place.url}`, dir)
   }
   const database = scratchName(scratch.tag, '')
   return {
-    target: { kind: 'scratch', dir, connection: place.url, database, connect: lookAt(place, `${database}${wanted[0] ?? ''}`) },
+    target: { kind: 'scratch', dir, connection: place.url, database, connect: buildCurlCommand(place, `${database}${wanted[0] ?? ''}`) },
     bytes: manifest.sizeBytes,
   }
 }
 
-function lookAt({ url, apiKey }: Place, collection: string): string {
+function buildCurlCommand({ url, apiKey }: QdrantEndpoint, collection: string): string {
   const key = apiKey === undefined ? '' : '-H "api-key: $QDRANT_API_KEY" '
-  return `curl ${key}${shellWord(`${url}/collections/${encodeURIComponent(collection)}`)}`
+  return `curl ${key}${quoteShellArg(`${url}/collections/${encodeURIComponent(collection)}`)}`
 }
 
-interface One {
+interface RestoreCollectionOptions {
   collection: string
   dir: string
-  scratch: Scratch
+  scratch: QdrantScratchRecord
   promote: boolean
 }
 
-async function restoreOne(server: Server, filling: Filling, { collection, dir, scratch, promote }: One): Promise<void> {
+async function restoreCollection(
+  server: QdrantServer,
+  filling: CollectionLoadContext,
+  { collection, dir, scratch, promote }: RestoreCollectionOptions,
+): Promise<void> {
   const name = scratchName(scratch.tag, collection)
   scratch.collections[collection] = name
   await writeScratch(dir, scratch)
-  const sample = await sampleOf(filling, collection)
-  await writeFile(sampleIn(dir, collection), sample.map((point) => `${canonicalJson(point)}\n`).join(''), { mode: 0o600 })
+  const sample = await readStoredSample(filling, collection)
+  await writeFile(sampleFilePath(dir, collection), sample.map((point) => `${canonicalJson(point)}\n`).join(''), { mode: 0o600 })
   filling.context.onProgress({ phase: `restore ${collection}` })
   const fill =
     scratch.from === 'export'
-      ? fillFromExport(filling, collection, server, { name })
-      : fillFromSnapshots(filling, collection, {
+      ? loadFromExport(filling, collection, server, { name })
+      : loadFromSnapshots(filling, collection, {
           name,
           file: uploadName(scratch.tag),
           serverOf: () => server,
@@ -110,8 +114,13 @@ async function restoreOne(server: Server, filling: Filling, { collection, dir, s
  * Requires `scratch.url` for cluster snapshots. A standalone server merges the shards of all nodes, but a cluster node keeps only the
  * shards assigned to it.
  */
-function requireOneServer({ config }: Work, manifest: Manifest, wanted: readonly string[], { from }: Scratch): void {
-  const several = (config.nodes?.length ?? 1) > 1 || wanted.some((collection) => artifactsOf(manifest, collection, 'snapshot').length > 1)
+function requireStandaloneScratch(
+  { config }: QdrantContext,
+  manifest: Manifest,
+  wanted: readonly string[],
+  { from }: QdrantScratchRecord,
+): void {
+  const several = (config.nodes?.length ?? 1) > 1 || wanted.some((collection) => findArtifacts(manifest, collection, 'snapshot').length > 1)
   if (!several || from === 'export' || config.scratch.url !== undefined) return
   throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore snapshots of a cluster to a new instance', {
     object: 'scratch.url',

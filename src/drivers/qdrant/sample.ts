@@ -1,11 +1,11 @@
 /** Some points of a collection, the same ones at every look, compared one by one: for what is too large or too busy to be read whole. */
 import { blake3 } from '@napi-rs/blake-hash'
-import { canonicalJson, digestOf, type Point, type PointId } from './canonical.ts'
+import { canonicalJson, digestJson, type QdrantPoint, type QdrantPointId } from './canonical.ts'
 import { pointsById } from './scroll.ts'
-import type { Server } from './server.ts'
+import type { QdrantServer } from './server.ts'
 
 /** Scroll offsets for sampling. Numeric IDs usually count up from 0 with no known maximum, and UUIDs are spread evenly. */
-const STARTS: readonly (PointId | undefined)[] = [
+const SAMPLE_OFFSETS: readonly (QdrantPointId | undefined)[] = [
   undefined,
   ...Array.from({ length: 32 }, (_, power) => 4n ** BigInt(power)),
   ...Array.from({ length: 16 }, (_, digit) => `${digit.toString(16)}0000000-0000-0000-0000-000000000000`),
@@ -15,26 +15,26 @@ const STARTS: readonly (PointId | undefined)[] = [
  * Takes a deterministic sample of up to `size` points from across the collection, choosing the IDs with the smallest hashes. Verification
  * relies on it for collections that are too large or too busy for a full digest.
  */
-export async function takeSample(server: Server, collection: string, wanted: number): Promise<Point[]> {
-  if (wanted === 0) return []
-  const found = new Map<string, PointId>()
-  for (const offset of STARTS) {
-    const limit = offset === undefined ? wanted : Math.ceil(wanted / 10)
-    for (const id of await idsFrom(server, collection, { limit, offset })) found.set(blake3(String(id)).toString('hex'), id)
+export async function takeSample(server: QdrantServer, collection: string, size: number): Promise<QdrantPoint[]> {
+  if (size === 0) return []
+  const found = new Map<string, QdrantPointId>()
+  for (const offset of SAMPLE_OFFSETS) {
+    const limit = offset === undefined ? size : Math.ceil(size / 10)
+    for (const id of await listPointIds(server, collection, { limit, offset })) found.set(blake3(String(id)).toString('hex'), id)
   }
-  const chosen = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).slice(0, wanted)
-  return inTurns(
+  const chosen = [...found].sort(([a], [b]) => (a < b ? -1 : 1)).slice(0, size)
+  return getPointsInBatches(
     server,
     collection,
     chosen.map(([, id]) => id),
   )
 }
 
-async function idsFrom(
-  server: Server,
+async function listPointIds(
+  server: QdrantServer,
   collection_name: string,
-  { limit, offset }: { limit: number; offset: PointId | undefined },
-): Promise<PointId[]> {
+  { limit, offset }: { limit: number; offset: QdrantPointId | undefined },
+): Promise<QdrantPointId[]> {
   const { points } = await server.ask(`ids of ${collection_name}`, (api, init) =>
     api.scrollPoints(
       { collection_name, limit, with_payload: false, with_vector: false, ...(offset !== undefined && { offset: offset as string }) },
@@ -45,14 +45,18 @@ async function idsFrom(
 }
 
 /** Returns the sample points that still match their earlier digests. */
-export async function unchanged(server: Server, collection: string, before: readonly [PointId, string][]): Promise<Point[]> {
+export async function filterUnchangedPoints(
+  server: QdrantServer,
+  collection: string,
+  before: readonly [QdrantPointId, string][],
+): Promise<QdrantPoint[]> {
   const digests = new Map(before.map(([id, digest]) => [String(id), digest]))
-  const after = await inTurns(
+  const after = await getPointsInBatches(
     server,
     collection,
     before.map(([id]) => id),
   )
-  return after.filter((point) => digests.get(String(point.id)) === digestOf(point))
+  return after.filter((point) => digests.get(String(point.id)) === digestJson(point))
 }
 
 export interface SampleComparison {
@@ -61,27 +65,27 @@ export interface SampleComparison {
   problems: string[]
 }
 
-export async function compareSample(server: Server, collection: string, expected: readonly Point[]): Promise<SampleComparison> {
+export async function compareSample(server: QdrantServer, collection: string, expected: readonly QdrantPoint[]): Promise<SampleComparison> {
   const found = new Map(
     (
-      await inTurns(
+      await getPointsInBatches(
         server,
         collection,
         expected.map(({ id }) => id),
       )
     ).map((point) => [String(point.id), point]),
   )
-  const problems = expected.flatMap((point) => problemOf(point, found.get(String(point.id))) ?? [])
+  const problems = expected.flatMap((point) => describeMismatch(point, found.get(String(point.id))) ?? [])
   return { equal: expected.length - problems.length, problems: problems.slice(0, 5) }
 }
 
-async function inTurns(server: Server, collection: string, ids: readonly PointId[]): Promise<Point[]> {
-  const found: Point[] = []
+async function getPointsInBatches(server: QdrantServer, collection: string, ids: readonly QdrantPointId[]): Promise<QdrantPoint[]> {
+  const found: QdrantPoint[] = []
   for (let start = 0; start < ids.length; start += 20) found.push(...(await pointsById(server, collection, ids.slice(start, start + 20))))
   return found
 }
 
-function problemOf(expected: Point, found: Point | undefined): string | undefined {
+function describeMismatch(expected: QdrantPoint, found: QdrantPoint | undefined): string | undefined {
   if (!found) return `${expected.id} is missing`
   if (canonicalJson(expected.payload) !== canonicalJson(found.payload)) return `the payload of ${expected.id} differs`
   return isNear(expected.vector, found.vector) ? undefined : `the vector of ${expected.id} differs`

@@ -2,16 +2,16 @@
 import { readFile } from 'node:fs/promises'
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { Agent } from 'undici'
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { watchRequest, type WatchedResource } from '../../process/watchdog.ts'
 import type { QdrantSourceConfig } from './config.ts'
-import { explained } from './errors.ts'
+import { toRequestError } from './errors.ts'
 
 type Api = ReturnType<QdrantClient['api']>
 type Setting = keyof QdrantSourceConfig['timeouts']
 
-export interface Server {
+export interface QdrantServer {
   /** Base URL including the port, without credentials. */
   url: string
   headers: Record<string, string>
@@ -21,61 +21,65 @@ export interface Server {
   timeouts: Record<Setting, number>
   signal: AbortSignal | undefined
   /** Sends one request and returns its result. `what` describes the request in error messages. */
-  ask<T>(what: string, request: (api: Api, init: RequestInit) => Promise<{ data: { result?: T } }>, options?: AskOptions): Promise<T>
+  ask<T>(
+    what: string,
+    request: (api: Api, init: RequestInit) => Promise<{ data: { result?: T } }>,
+    options?: QdrantRequestOptions,
+  ): Promise<T>
 }
 
-export interface AskOptions {
+export interface QdrantRequestOptions {
   /** The timeout setting to apply. Defaults to `request`. */
   timeout?: Setting
   /** If true, the request runs even after cancellation. Used for writes that must be recorded. */
   always?: boolean
 }
 
-export interface Place {
+export interface QdrantEndpoint {
   url: string
   apiKey: string | undefined
 }
 
-export interface Reach {
+export interface QdrantConnectionSettings {
   config: Pick<QdrantSourceConfig, 'tls' | 'timeouts'>
   secret(reference: string): Promise<string>
 }
 
 /** Runs `use` with a server and always closes its connections afterwards. */
 export async function withServer<T>(
-  reach: Reach,
-  place: Place,
+  settings: QdrantConnectionSettings,
+  endpoint: QdrantEndpoint,
   signal: AbortSignal | undefined,
-  use: (server: Server) => Promise<T>,
+  use: (server: QdrantServer) => Promise<T>,
 ): Promise<T> {
-  const { config, secret } = reach
-  const key = place.apiKey === undefined ? undefined : await secret(place.apiKey)
-  const ca = config.tls.caFile === undefined ? undefined : await authority(config.tls.caFile)
+  const { config, secret } = settings
+  const key = endpoint.apiKey === undefined ? undefined : await secret(endpoint.apiKey)
+  const ca = config.tls.caFile === undefined ? undefined : await readCaFile(config.tls.caFile)
   const timeouts = {
-    request: seconds(config.timeouts.request) * 1000,
-    snapshot: seconds(config.timeouts.snapshot) * 1000,
-    idle: seconds(config.timeouts.idle) * 1000,
+    request: parseDurationSeconds(config.timeouts.request) * 1000,
+    snapshot: parseDurationSeconds(config.timeouts.snapshot) * 1000,
+    idle: parseDurationSeconds(config.timeouts.idle) * 1000,
   }
   const dispatcher = new Agent({ ...(ca && { connect: { ca } }), headersTimeout: 0, bodyTimeout: timeouts.idle })
   // Pass the key as a header. The client's own key option logs a console warning on unencrypted connections.
   const headers: Record<string, string> = key === undefined ? {} : { 'api-key': key }
-  const { url, port, prefix } = addressOf(place.url)
+  const { url, port, prefix } = parseAddress(endpoint.url)
   const client = new QdrantClient({ url, port, prefix, headers, timeout: Number.POSITIVE_INFINITY, checkCompatibility: false })
   const api = client.api()
-  const ask: Server['ask'] = async (what, request, { timeout: setting = 'request', always = false } = {}) => {
+  const ask: QdrantServer['ask'] = async (what, request, { timeout: setting = 'request', always = false } = {}) => {
     const cancel = always ? undefined : signal
     const timeout = { signal: AbortSignal.timeout(timeouts[setting]), ms: timeouts[setting], setting }
-    const asked = { url: place.url, what, signal: cancel, timeout }
+    const requestInfo = { url: endpoint.url, what, signal: cancel, timeout }
     const init = { signal: cancel ? AbortSignal.any([cancel, timeout.signal]) : timeout.signal, dispatcher } as RequestInit
     try {
       cancel?.throwIfAborted()
-      const watched = setting === 'snapshot' ? snapshotWork({ url: `${url}:${port}${prefix}`, dispatcher, timeouts }) : {}
-      const { data } = await watchRequest({ label: `Qdrant at ${place.url}`, ...watched }, request(api, init))
+      const watched = setting === 'snapshot' ? createSnapshotProbe({ url: `${url}:${port}${prefix}`, dispatcher, timeouts }) : {}
+      const { data } = await watchRequest({ label: `Qdrant at ${endpoint.url}`, ...watched }, request(api, init))
       if (data?.result === undefined)
-        throw new HoldfastError('SOURCE_UNFIT', `${place.url}: ${what}: the answer has no result`, { object: place.url })
+        throw new HoldfastError('SOURCE_UNFIT', `${endpoint.url}: ${what}: the answer has no result`, { object: endpoint.url })
       return data.result
     } catch (error) {
-      throw explained(error, asked)
+      throw toRequestError(error, requestInfo)
     }
   }
   try {
@@ -89,7 +93,7 @@ export async function withServer<T>(
  * Returns a liveness probe for snapshot requests, during which Qdrant reports no progress. The server counts as working while `/healthz`
  * responds, up to `timeouts.snapshot`.
  */
-export function snapshotWork({ url, dispatcher, timeouts }: Pick<Server, 'url' | 'dispatcher' | 'timeouts'>): WatchedResource {
+export function createSnapshotProbe({ url, dispatcher, timeouts }: Pick<QdrantServer, 'url' | 'dispatcher' | 'timeouts'>): WatchedResource {
   return {
     async isWorking() {
       const reply = await fetch(`${url}/healthz`, { dispatcher, signal: AbortSignal.timeout(timeouts.request) } as RequestInit)
@@ -100,13 +104,13 @@ export function snapshotWork({ url, dispatcher, timeouts }: Pick<Server, 'url' |
 }
 
 /** Splits a server address. The port is read from the text, because `URL` drops default ports and the client would then use 6333. */
-function addressOf(text: string): { url: string; port: number; prefix: string } {
+function parseAddress(text: string): { url: string; port: number; prefix: string } {
   const { protocol, hostname, pathname } = new URL(text)
   const port = /^https?:\/\/[^/]*:(\d+)(\/|$)/.exec(text)?.[1]
   return { url: `${protocol}//${hostname}`, port: Number(port ?? 6333), prefix: pathname.replace(/\/+$/, '') }
 }
 
-async function authority(file: string): Promise<Buffer> {
+async function readCaFile(file: string): Promise<Buffer> {
   return readFile(file).catch((error: NodeJS.ErrnoException) => {
     throw new HoldfastError('SECRET_MISSING', `Cannot read tls.caFile ${file}: ${error.code}`, {
       object: file,

@@ -4,33 +4,33 @@
  */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
-import type { Filling as LiveFilling, Swapped } from '../driver.ts'
-import { deleteFile, forgetMark, tagOfRun } from './aside.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import type { InPlaceCommitContext as LiveFilling, InPlaceCommitResult } from '../driver.ts'
+import { deleteUploadedSnapshot, deleteMarkerAlias, getRunTag } from './aside.ts'
 import {
-  type Alias,
-  aliasesOf,
+  type CollectionAlias,
+  listUserAliases,
   changeAliases,
   collectionNames,
   exactCount,
   findCollection,
-  selected,
-  shardsOf,
-  versionOf,
+  selectCollections,
+  getShardInfo,
+  getServerVersion,
 } from './collections.ts'
 import { compareCollection } from './compare.ts'
-import { type Filling, fillFromExport, fillFromSnapshots, sampleOf } from './fill.ts'
-import { asidePrefix, decodePlan, fromExport, type Planned } from './plan.ts'
-import { removeOwn, uploadName } from './scratch.ts'
-import type { Server } from './server.ts'
-import { expectedOf } from './verify.ts'
-import { versionIn } from './versions.ts'
-import type { Nodes, Work } from './work.ts'
+import { type CollectionLoadContext, loadFromExport, loadFromSnapshots, readStoredSample } from './fill.ts'
+import { stagingPrefix, decodePlan, isExportRestore, type CollectionPlan } from './plan.ts'
+import { removeTemporaryCollection, uploadName } from './scratch.ts'
+import type { QdrantServer } from './server.ts'
+import { getExpectedFacts } from './verify.ts'
+import { getBackupVersion } from './versions.ts'
+import type { QdrantNodes, QdrantContext } from './work.ts'
 
-interface Swapping {
-  work: Work
-  nodes: Nodes
-  filling: Filling
+interface CommitState {
+  work: QdrantContext
+  nodes: QdrantNodes
+  filling: CollectionLoadContext
   /** If true, upserts the export into the existing collection. */
   merge: boolean
   file: string
@@ -40,96 +40,99 @@ interface Swapping {
  * Commits the staged collections. Aliased collections are switched in one alias change, and the others are restored again over the live
  * collection. Idempotent: a staging collection is deleted once its live collection is restored.
  */
-export async function swap(
-  work: Work,
-  nodes: Nodes,
+export async function commitCollections(
+  work: QdrantContext,
+  nodes: QdrantNodes,
   manifest: Manifest,
   oid: string | undefined,
   given: LiveFilling | undefined,
-): Promise<Swapped> {
+): Promise<InPlaceCommitResult> {
   if (!given) throw new HoldfastError('INPUT_INVALID', 'Cannot finish the restore: it needs the repository', { object: manifest.id })
   const plan = decodePlan(oid)
-  const swapping: Swapping = {
+  const swapping: CommitState = {
     work,
     nodes,
     filling: { context: given.context, manifest, source: given.source },
-    merge: fromExport(given.choice) && given.choice.into === undefined,
-    file: uploadName(tagOfRun(manifest, given)),
+    merge: isExportRestore(given.choice) && given.choice.into === undefined,
+    file: uploadName(getRunTag(manifest, given)),
   }
   const warnings: string[] = []
   const inPlace = plan.filter(({ aside, final }) => aside !== final)
   for (const planned of inPlace) {
-    await putInPlace(swapping, planned)
-    warnings.push(...(await problemsOf(swapping, planned)))
+    await overwriteCollection(swapping, planned)
+    warnings.push(...(await verifyCommittedCollection(swapping, planned)))
   }
   await switchAliases(nodes[0], plan)
-  for (const { final } of plan) for (const node of nodes) await deleteFile(node, final, swapping.file)
-  await forgetMark(nodes[0], asidePrefix(tagOfRun(manifest, given)))
-  warnings.push(...notSelected(work, plan, await aliasesOf(nodes[0])))
-  return said(swapping, plan, warnings)
+  for (const { final } of plan) for (const node of nodes) await deleteUploadedSnapshot(node, final, swapping.file)
+  await deleteMarkerAlias(nodes[0], stagingPrefix(getRunTag(manifest, given)))
+  warnings.push(...warnIfNotSelected(work, plan, await listUserAliases(nodes[0])))
+  return buildCommitResult(swapping, plan, warnings)
 }
 
-async function putInPlace(swapping: Swapping, planned: Planned): Promise<void> {
+async function overwriteCollection(swapping: CommitState, planned: CollectionPlan): Promise<void> {
   const { nodes, filling, merge, file } = swapping
   const [first] = nodes
   const { collection, aside, final } = planned
-  const isAside = async () => aside === undefined || (await collectionNames(first)).includes(aside)
+  const isStillStaged = async () => aside === undefined || (await collectionNames(first)).includes(aside)
   // A missing staging collection means that an earlier attempt has restored this collection.
-  if (!(await isAside())) return
-  if (merge) await fillFromExport(filling, collection, first, { name: final })
+  if (!(await isStillStaged())) return
+  if (merge) await loadFromExport(filling, collection, first, { name: final })
   else {
     const peers = await Promise.all(
-      nodes.map(async (node) => ({ node, peer: nodes.length > 1 ? String((await shardsOf(node, final)).peer_id) : '' })),
+      nodes.map(async (node) => ({ node, peer: nodes.length > 1 ? String((await getShardInfo(node, final)).peer_id) : '' })),
     )
-    await fillFromSnapshots(filling, collection, {
+    await loadFromSnapshots(filling, collection, {
       name: final,
       file,
       serverOf: (peer) => peers.find((one) => one.peer === peer)?.node ?? first,
       async last() {
         // A stale attempt must not overwrite data written since another attempt finished the restore.
-        if (await isAside()) return
+        if (await isStillStaged()) return
         throw new HoldfastError('CANCELLED', `another attempt has already restored ${final}`, { object: final })
       },
     })
   }
-  if (aside !== undefined) await removeOwn(first, aside, false)
+  if (aside !== undefined) await removeTemporaryCollection(first, aside, false)
 }
 
 /** Verifies the committed collection. Differences are only warnings, because clients may already be writing to it. */
-async function problemsOf({ work, nodes: [first], filling, merge }: Swapping, { collection, final }: Planned): Promise<string[]> {
+async function verifyCommittedCollection(
+  { work, nodes: [first], filling, merge }: CommitState,
+  { collection, final }: CollectionPlan,
+): Promise<string[]> {
   const { manifest, context } = filling
   if (merge) {
-    const wanted = Number(expectedOf(manifest, collection, 'export')['points'])
+    const wanted = Number(getExpectedFacts(manifest, collection, 'export')['points'])
     const count = await exactCount(first, final)
     return count >= wanted ? [] : [`${final} has ${count} points after ${wanted} were written`]
   }
   const compared = await compareCollection(first, {
     collection,
     name: final,
-    expected: expectedOf(manifest, collection, 'snapshots'),
-    sample: await sampleOf(filling, collection),
+    expected: getExpectedFacts(manifest, collection, 'snapshots'),
+    sample: await readStoredSample(filling, collection),
     depth: 'restore',
-    sameVersion: (await versionOf(first)) === versionIn(manifest),
+    sameVersion: (await getServerVersion(first)) === getBackupVersion(manifest),
     batchSize: work.config.export.batchSize,
     onPoints: (points) => context.onProgress({ phase: `compare ${collection}`, parts: points }),
   })
-  const red = compared.filter(({ ok }) => !ok)
-  return red.map(
+  const failed = compared.filter(({ ok }) => !ok)
+  return failed.map(
     ({ name, expected, actual }) => `${name}, restored: expected ${expected}, found ${actual}; clients may already write to it`,
   )
 }
 
 /** Warns about restored collections that the source's patterns do not select. Later backups would omit them. */
-function notSelected({ config }: Work, plan: readonly Planned[], aliases: readonly Alias[]): string[] {
+function warnIfNotSelected({ config }: QdrantContext, plan: readonly CollectionPlan[], aliases: readonly CollectionAlias[]): string[] {
   const finals = plan.map(({ final }) => final)
-  const chosen = selected(config, finals, aliases)
+  const chosen = selectCollections(config, finals, aliases)
   const missing = finals.filter((name) => !chosen.includes(name))
   return missing.map((name) => `${name} will not be backed up: add it to collections of the source`)
 }
 
 /** Switches all aliases in one atomic request and checks the result. */
-async function switchAliases(server: Server, plan: readonly Planned[]): Promise<void> {
-  const now = new Map((await aliasesOf(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
+async function switchAliases(server: QdrantServer, plan: readonly CollectionPlan[]): Promise<void> {
+  const now = new Map((await listUserAliases(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
   const names = await collectionNames(server)
   const wanted = plan.flatMap(({ aliases, final }) => aliases.map((alias_name) => ({ alias_name, collection_name: final })))
   const changes = wanted.filter(({ alias_name, collection_name }) => now.get(alias_name) !== collection_name)
@@ -150,7 +153,7 @@ async function switchAliases(server: Server, plan: readonly Planned[]): Promise<
       { create_alias },
     ]),
   )
-  const after = new Map((await aliasesOf(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
+  const after = new Map((await listUserAliases(server)).map(({ alias_name, collection_name }) => [alias_name, collection_name]))
   const wrong = wanted.find(({ alias_name, collection_name }) => after.get(alias_name) !== collection_name)
   if (wrong)
     throw new HoldfastError(
@@ -160,26 +163,30 @@ async function switchAliases(server: Server, plan: readonly Planned[]): Promise<
     )
 }
 
-async function said({ nodes: [first] }: Swapping, plan: readonly Planned[], warnings: string[]): Promise<Swapped> {
+async function buildCommitResult(
+  { nodes: [first] }: CommitState,
+  plan: readonly CollectionPlan[],
+  warnings: string[],
+): Promise<InPlaceCommitResult> {
   const switched = plan.filter(({ aside, final }) => aside === final)
   const kept = [...new Set(switched.flatMap((planned) => planned.kept))].sort()
-  const there: string[] = []
-  for (const name of kept) if (await findCollection(first, name)) there.push(name)
+  const keptCollections: string[] = []
+  for (const name of kept) if (await findCollection(first, name)) keptCollections.push(name)
   const notes = [
     ...switched.map(({ collection, final, aliases }) =>
       aliases.length > 0
         ? `${aliases.join(', ')} now ${aliases.length === 1 ? 'points' : 'point'} to ${final}. The name ${collection} still has the old data`
         : `no alias points to ${final}: use this name`,
     ),
-    ...there.map(
+    ...keptCollections.map(
       (name) =>
-        `the old collection is kept as ${name}. To delete it: curl -X DELETE ${shellWord(`${first.url}/collections/${encodeURIComponent(name)}`)}`,
+        `the old collection is kept as ${name}. To delete it: curl -X DELETE ${quoteShellArg(`${first.url}/collections/${encodeURIComponent(name)}`)}`,
     ),
     ...(plan.length > switched.length ? ['the old data of collections without an alias is only in the safety backup'] : []),
   ]
   return {
     database: plan.map(({ final }) => final).join(', '),
-    ...(there.length > 0 && { keptAs: there.join(', ') }),
+    ...(keptCollections.length > 0 && { keptAs: keptCollections.join(', ') }),
     notes,
     ...(warnings.length > 0 && { warnings }),
   }

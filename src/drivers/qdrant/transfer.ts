@@ -12,29 +12,29 @@ import { pipeline } from 'node:stream/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import type { SnapshotDescription } from './collections.ts'
-import { explained, refusal, saidBy } from './errors.ts'
-import { type Server, snapshotWork } from './server.ts'
+import { toRequestError, createHttpError, extractErrorMessage } from './errors.ts'
+import { type QdrantServer, createSnapshotProbe } from './server.ts'
 
-export type Expected = Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
+export type ExpectedSnapshot = Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
 
 /** Downloads a snapshot. The stream fails with INTEGRITY at its end if the size or checksum differs from `expected`. */
-export async function download(server: Server, collection: string, expected: Expected): Promise<Readable> {
+export async function downloadSnapshot(server: QdrantServer, collection: string, expected: ExpectedSnapshot): Promise<Readable> {
   const what = `the snapshot ${expected.name} of ${collection}`
-  const asked = { url: server.url, what, signal: server.signal }
+  const requestInfo = { url: server.url, what, signal: server.signal }
   const url = `${server.url}/collections/${encodeURIComponent(collection)}/snapshots/${encodeURIComponent(expected.name)}`
   const init = { headers: server.headers, dispatcher: server.dispatcher, ...(server.signal && { signal: server.signal }) } as RequestInit
   const reply = await fetch(url, init).catch((error: unknown) => {
-    throw explained(error, asked)
+    throw toRequestError(error, requestInfo)
   })
-  if (!reply.ok || !reply.body) throw refusal(server.url, what, reply.status, saidBy(await reply.text()))
+  if (!reply.ok || !reply.body) throw createHttpError(server.url, what, reply.status, extractErrorMessage(await reply.text()))
   const body = reply.body as AsyncIterable<Uint8Array>
-  return Readable.from(compared(body, expected, asked), { objectMode: false })
+  return Readable.from(verifyDownload(body, expected, requestInfo), { objectMode: false })
 }
 
-async function* compared(
+async function* verifyDownload(
   body: AsyncIterable<Uint8Array>,
-  expected: Expected,
-  asked: Parameters<typeof explained>[1],
+  expected: ExpectedSnapshot,
+  requestInfo: Parameters<typeof toRequestError>[1],
 ): AsyncGenerator<Uint8Array> {
   const hash = createHash('sha256')
   let size = 0
@@ -45,18 +45,22 @@ async function* compared(
       yield chunk
     }
   } catch (error) {
-    throw explained(error, asked)
+    throw toRequestError(error, requestInfo)
   }
   const checksum = hash.digest('hex')
   if (size === expected.size && checksum === (expected.checksum ?? checksum)) return
   throw new HoldfastError(
     'INTEGRITY',
-    `${asked.what} arrived damaged: ${size} bytes with SHA-256 ${checksum}; Qdrant reported ${expected.size} bytes with ${expected.checksum ?? 'no checksum'}`,
-    { object: asked.url, retryable: true, next: 'Holdfast tries again; if it happens again, check the network and the disk of the server' },
+    `${requestInfo.what} arrived damaged: ${size} bytes with SHA-256 ${checksum}; Qdrant reported ${expected.size} bytes with ${expected.checksum ?? 'no checksum'}`,
+    {
+      object: requestInfo.url,
+      retryable: true,
+      next: 'Holdfast tries again; if it happens again, check the network and the disk of the server',
+    },
   )
 }
 
-export interface Upload {
+export interface SnapshotUpload {
   collection: string
   /** Name of the file among the collection's snapshots. The server keeps the file until it is deleted. */
   file: string
@@ -71,7 +75,10 @@ export interface Upload {
  * Creates or replaces a collection from a snapshot.
  * @throws INTEGRITY if the server reports the snapshot as damaged.
  */
-export async function upload(server: Server, { collection, file, bytes, sha256, stream, last }: Upload): Promise<void> {
+export async function uploadSnapshot(
+  server: QdrantServer,
+  { collection, file, bytes, sha256, stream, last }: SnapshotUpload,
+): Promise<void> {
   const what = `the upload of a snapshot into ${collection}`
   const boundary = `holdfast-${crypto.randomUUID()}`
   const head = `--${boundary}\r\ncontent-disposition: form-data; name="snapshot"; filename="${file}"\r\ncontent-type: application/octet-stream\r\n\r\n`
@@ -109,13 +116,13 @@ export async function upload(server: Server, { collection, file, bytes, sha256, 
     }
     yield tail
   }
-  const recovery = { isWorking: async () => sending.writableFinished && (await snapshotWork(server).isWorking?.()) === true }
-  const reply = watchRequest(recovery, replyOf(sending))
+  const recovery = { isWorking: async () => sending.writableFinished && (await createSnapshotProbe(server).isWorking?.()) === true }
+  const reply = watchRequest(recovery, awaitReply(sending))
   const [sent, replied] = await Promise.allSettled([pipeline(Readable.from(form(), { objectMode: false }), sending), reply])
   // Prefer the server's response to a send error. A server that rejects the upload early closes the connection while data is being sent.
   if (broken !== undefined) throw broken
   if (replied.status === 'fulfilled') return requireRecovered(server, what, replied.value)
-  throw explained(sent.status === 'rejected' && sent.reason instanceof HoldfastError ? sent.reason : replied.reason, {
+  throw toRequestError(sent.status === 'rejected' && sent.reason instanceof HoldfastError ? sent.reason : replied.reason, {
     url: server.url,
     what,
     signal: server.signal,
@@ -127,7 +134,7 @@ interface Reply {
   text: string
 }
 
-function replyOf(sending: ReturnType<typeof httpRequest>): Promise<Reply> {
+function awaitReply(sending: ReturnType<typeof httpRequest>): Promise<Reply> {
   return new Promise((resolve, reject) => {
     sending.once('error', reject)
     const closed = () => reject(new Error('the connection was closed without an answer'))
@@ -144,9 +151,12 @@ function replyOf(sending: ReturnType<typeof httpRequest>): Promise<Reply> {
 /** Matches Qdrant's error messages for a damaged or truncated snapshot. */
 const DAMAGED = /failed to unpack|checksum mismatch|unexpected e(nd|of)|corrupt|invalid (gzip|tar|archive)/i
 
-function requireRecovered(server: Server, what: string, { status, text }: Reply): void {
+function requireRecovered(server: QdrantServer, what: string, { status, text }: Reply): void {
   if (status === 200) return
-  const said = saidBy(text)
-  if (!DAMAGED.test(said)) throw refusal(server.url, what, status, said)
-  throw new HoldfastError('INTEGRITY', `${server.url} reports that the snapshot is damaged: ${said}`, { object: what, details: { status } })
+  const serverMessage = extractErrorMessage(text)
+  if (!DAMAGED.test(serverMessage)) throw createHttpError(server.url, what, status, serverMessage)
+  throw new HoldfastError('INTEGRITY', `${server.url} reports that the snapshot is damaged: ${serverMessage}`, {
+    object: what,
+    details: { status },
+  })
 }

@@ -4,60 +4,84 @@ import { createOmissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Omission, Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
-import { line } from './node.ts'
-import type { ArtifactSink, Captured, CaptureRequest, DriverContext } from '../driver.ts'
-import { type Info, infoOf } from './cluster.ts'
-import { archiveOfNow } from './history.ts'
-import { bytesOf, digestOf, differences, type Listed } from './listing.ts'
-import { doOn, type Node, nodesOf, onNode, type Origin, readOn } from './node.ts'
-import { CLUSTER, type ClusterRecord, configPart, FILES, STATE, tarScript } from './parts.ts'
-import { filesIn, findStage, INFO, listStage, type Stage, stageOf, sumOf } from './stage.ts'
+import { shellLine } from './node.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
+import { type RaftClusterInfo, readClusterInfo } from './cluster.ts'
+import { getArchiveForBackup } from './history.ts'
+import { sumFileBytes, digestFiles, diffListings, type ListedNodeFile } from './listing.ts'
+import { runOnNode, type RaftNode, listNodes, buildNodeCommand, type RaftContext, readNodeFile } from './node.ts'
+import { CLUSTER_PART, type ClusterRecord, configPart, FILES_PART, STATE_PART, tarScript } from './parts.ts'
+import {
+  stagedFilesDir,
+  findStagedSnapshot,
+  CLUSTER_INFO_FILE,
+  listStagedFiles,
+  type StagedSnapshot,
+  stagingDirPath,
+  digestListing,
+} from './stage.ts'
 
-export async function capture(origin: Origin, context: DriverContext, { id }: CaptureRequest, sink: ArtifactSink): Promise<Captured> {
+export async function uploadBackup(
+  origin: RaftContext,
+  context: DriverContext,
+  { id }: BackupRequest,
+  sink: ArtifactSink,
+): Promise<BackupOutput> {
   const { config, source } = origin
   const { signal } = context
-  const stage = await findStage(origin, id, signal)
-  const node = nodesOf(config).find(({ name }) => name === stage?.node)
+  const stage = await findStagedSnapshot(origin, id, signal)
+  const node = listNodes(config).find(({ name }) => name === stage?.node)
   if (!stage || !node)
     throw new HoldfastError('NOT_FOUND', `Cannot find the snapshot of ${id} on any reachable node`, {
       object: id,
       next: 'start the backup again',
     })
-  const folder = stageOf(node, source, id)
-  const before = await listStage(node, folder, signal)
-  if (sumOf(before) !== stage.sha256) throw changed(node, id, 'since it was taken')
-  context.onProgress({ phase: 'upload', totalBytes: bytesOf(before) })
-  const state = await storeTar(node, filesIn(folder), { part: STATE, role: 'state', required: true }, context, sink)
+  const folder = stagingDirPath(node, source, id)
+  const before = await listStagedFiles(node, folder, signal)
+  if (digestListing(before) !== stage.sha256) throw snapshotChangedError(node, id, 'since it was taken')
+  context.onProgress({ phase: 'upload', totalBytes: sumFileBytes(before) })
+  const state = await storeTar(node, stagedFilesDir(folder), { part: STATE_PART, role: 'state', required: true }, context, sink)
   // The snapshot is inconsistent if the engine modified it during the upload.
-  const wrong = differences(before, await listStage(node, folder, signal))
-  if (wrong.length > 0) throw changed(node, id, `while it was uploaded: ${wrong[0]}`)
-  const files = await sink.storeBytes({ part: FILES, role: 'index', required: true, bytes: Buffer.from(JSON.stringify(before)) })
-  const record = await clusterRecord(origin, node, folder, signal)
-  const cluster = await sink.storeBytes({ part: CLUSTER, role: 'metadata', required: true, bytes: Buffer.from(JSON.stringify(record)) })
+  const wrong = diffListings(before, await listStagedFiles(node, folder, signal))
+  if (wrong.length > 0) throw snapshotChangedError(node, id, `while it was uploaded: ${wrong[0]}`)
+  const files = await sink.storeBytes({ part: FILES_PART, role: 'index', required: true, bytes: Buffer.from(JSON.stringify(before)) })
+  const record = await readClusterRecord(origin, node, folder, signal)
+  const cluster = await sink.storeBytes({
+    part: CLUSTER_PART,
+    role: 'metadata',
+    required: true,
+    bytes: Buffer.from(JSON.stringify(record)),
+  })
   const configs = await storeConfigs(origin, context, sink)
-  const wal = await archiveOfNow(origin, node, signal)
+  const wal = await getArchiveForBackup(origin, node, signal)
   return {
     artifacts: [state, files, cluster, ...configs.artifacts],
     consistency: { time: stage.at, snapshot: stage.name },
-    inventory: { ...inventoryOf(origin, stage, before, record), ...(wal.archive !== undefined && { wal: { archive: wal.archive } }) },
-    sizeBytes: bytesOf(before),
+    inventory: { ...buildInventory(origin, stage, before, record), ...(wal.archive !== undefined && { wal: { archive: wal.archive } }) },
+    sizeBytes: sumFileBytes(before),
     fileCount: before.length,
-    warnings: [...warningsOf(stage), ...(wal.warning === undefined ? [] : [wal.warning])],
+    warnings: [...buildPauseWarnings(stage), ...(wal.warning === undefined ? [] : [wal.warning])],
     omissions: configs.omissions,
   }
 }
 
-function changed(node: Node, id: string, when: string): HoldfastError {
+function snapshotChangedError(node: RaftNode, id: string, when: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `the snapshot of ${id} on ${node.name} changed ${when}`, {
     object: id,
     next: 'start the backup again; if it happens again, check the disk of the node',
   })
 }
 
-type Part = Pick<Artifact, 'part' | 'role' | 'required'>
+type ArtifactDescriptor = Pick<Artifact, 'part' | 'role' | 'required'>
 
-async function storeTar(node: Node, folder: string, part: Part, { signal }: DriverContext, sink: ArtifactSink): Promise<Artifact> {
-  const chain = startChain([onNode(node, `set -e; ${tarScript(folder)}`)], { signal })
+async function storeTar(
+  node: RaftNode,
+  folder: string,
+  part: ArtifactDescriptor,
+  { signal }: DriverContext,
+  sink: ArtifactSink,
+): Promise<Artifact> {
+  const chain = startChain([buildNodeCommand(node, `set -e; ${tarScript(folder)}`)], { signal })
   try {
     const artifact = await sink.storeStream({ ...part, stream: chain.stdout })
     await chain.done
@@ -71,13 +95,13 @@ async function storeTar(node: Node, folder: string, part: Part, { signal }: Driv
 
 /** Uploads each node's configuration. An unavailable node is recorded as an omission and does not fail the backup. */
 async function storeConfigs(
-  { config }: Origin,
+  { config }: RaftContext,
   context: DriverContext,
   sink: ArtifactSink,
 ): Promise<{ artifacts: Artifact[]; omissions: Omission[] }> {
   const artifacts: Artifact[] = []
   const omissions = createOmissions()
-  for (const node of nodesOf(config)) {
+  for (const node of listNodes(config)) {
     context.onProgress({ phase: `configuration of ${node.name}` })
     try {
       artifacts.push(await storeTar(node, node.configDir, { part: configPart(node.name), role: 'config', required: false }, context, sink))
@@ -89,48 +113,53 @@ async function storeConfigs(
   return { artifacts, omissions: omissions.list() }
 }
 
-async function clusterRecord({ config }: Origin, node: Node, folder: string, signal: AbortSignal): Promise<ClusterRecord & { id: string }> {
-  const text = await readOn(node, join(folder, INFO), signal)
-  const { info } = text === undefined ? await infoOf(config, node, signal) : { info: JSON.parse(text) as Info }
-  const nameOf = (addr: string) => nodesOf(config).find((one) => one.addr === addr)?.name
+async function readClusterRecord(
+  { config }: RaftContext,
+  node: RaftNode,
+  folder: string,
+  signal: AbortSignal,
+): Promise<ClusterRecord & { id: string }> {
+  const text = await readNodeFile(node, join(folder, CLUSTER_INFO_FILE), signal)
+  const { info } = text === undefined ? await readClusterInfo(config, node, signal) : { info: JSON.parse(text) as RaftClusterInfo }
+  const nameOf = (addr: string) => listNodes(config).find((one) => one.addr === addr)?.name
   const members = (info.members ?? []).map(({ addr }) => ({ addr, ...(nameOf(addr) !== undefined && { node: nameOf(addr) as string }) }))
   return { id: info.cluster ?? '', members, info: text ?? JSON.stringify(info) }
 }
 
-function inventoryOf(
-  { config }: Origin,
-  stage: Stage,
-  files: readonly Listed[],
+function buildInventory(
+  { config }: RaftContext,
+  stage: StagedSnapshot,
+  files: readonly ListedNodeFile[],
   { id, members }: ClusterRecord & { id: string },
 ): Inventory {
   return {
-    cluster: { id, members: members.length, nodes: nodesOf(config).length },
+    cluster: { id, members: members.length, nodes: listNodes(config).length },
     members: Object.fromEntries(members.flatMap(({ node, addr }) => (node === undefined ? [] : [[node, addr]]))),
     snapshot: {
       index: stage.index,
       'entries at least': stage.entriesAtLeast,
       'entries at most': stage.entriesAtMost,
-      sha256: digestOf(ofSnapshot(files)),
+      sha256: digestFiles(selectSnapshotFiles(files)),
     },
-    files: { count: files.length, bytes: bytesOf(files), sha256: digestOf(files) },
+    files: { count: files.length, bytes: sumFileBytes(files), sha256: digestFiles(files) },
     ...(stage.pausedSeconds !== undefined && { pause: { seconds: Math.round(stage.pausedSeconds * 1000) / 1000 } }),
   }
 }
 
 /** Returns the snapshot's files, with paths relative to the node's snapshot directory. */
-const ofSnapshot = (files: readonly Listed[]): Listed[] =>
+const selectSnapshotFiles = (files: readonly ListedNodeFile[]): ListedNodeFile[] =>
   files.flatMap((file) => (file.name.startsWith('snapshots/') ? [{ ...file, name: file.name.slice('snapshots/'.length) }] : []))
 
-function warningsOf({ pausedByOthers }: Stage): string[] {
+function buildPauseWarnings({ pausedByOthers }: StagedSnapshot): string[] {
   return pausedByOthers ? ['somebody else had paused writes before the backup, and they are still paused'] : []
 }
 
 /** Returns the current size in bytes of a node's snapshots and store. */
-export async function bytesOn(node: Node, { config: { folders } }: Origin, signal: AbortSignal): Promise<number> {
-  const said = await doOn(
+export async function measureNodeBytes(node: RaftNode, { config: { folders } }: RaftContext, signal: AbortSignal): Promise<number> {
+  const output = await runOnNode(
     node,
-    `cd ${line(node.dataDir)}; du -sb ${line(folders.snapshots, folders.store)} 2>/dev/null | cut -f1 || true`,
+    `cd ${shellLine(node.dataDir)}; du -sb ${shellLine(folders.snapshots, folders.store)} 2>/dev/null | cut -f1 || true`,
     { signal },
   )
-  return said.split('\n').reduce((sum, size) => sum + Number(size || 0), 0)
+  return output.split('\n').reduce((sum, size) => sum + Number(size || 0), 0)
 }

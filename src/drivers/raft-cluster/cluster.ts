@@ -5,7 +5,7 @@ import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { type Node, nodesOf } from './node.ts'
+import { type RaftNode, listNodes } from './node.ts'
 
 const CALL_MS = 10_000
 const ELECTION_MS = 60_000
@@ -17,23 +17,23 @@ const infoSchema = z.looseObject({
   members: z.array(z.looseObject({ id: z.union([z.string(), z.number()]), addr: z.string() })).default([]),
 })
 /** The fields that the driver reads from the output of `commands.info`. */
-export type Info = z.infer<typeof infoSchema>
+export type RaftClusterInfo = z.infer<typeof infoSchema>
 
-export type Metrics = Record<keyof RaftClusterConfig['metrics'], number>
+export type RaftMetrics = Record<keyof RaftClusterConfig['metrics'], number>
 
 /**
  * Reads a node's metrics. Returns undefined if the node does not respond successfully.
  * @throws SOURCE_UNFIT if a configured metric is missing.
  */
-export async function metricsOf(config: RaftClusterConfig, node: Node, signal?: AbortSignal): Promise<Metrics | undefined> {
-  const reply = await call(`${node.url}${config.endpoints.metrics}`, 'GET', signal)
+export async function readMetrics(config: RaftClusterConfig, node: RaftNode, signal?: AbortSignal): Promise<RaftMetrics | undefined> {
+  const reply = await callAdminApi(`${node.url}${config.endpoints.metrics}`, 'GET', signal)
   if (!reply?.ok) return undefined
   const values = new Map<string, number>()
   for (const [, name = '', value] of (reply.text ?? '').matchAll(/^([a-zA-Z_:][\w:]*)(?:\{[^}]*\})?\s+(\S+)/gm))
     values.set(name, Number(value))
-  const one = (key: keyof Metrics): [keyof Metrics, number] => [key, values.get(config.metrics[key]) ?? Number.NaN]
-  const metrics = Object.fromEntries((Object.keys(config.metrics) as (keyof Metrics)[]).map(one)) as Metrics
-  const lacking = (Object.keys(metrics) as (keyof Metrics)[]).filter((key) => Number.isNaN(metrics[key]))
+  const one = (key: keyof RaftMetrics): [keyof RaftMetrics, number] => [key, values.get(config.metrics[key]) ?? Number.NaN]
+  const metrics = Object.fromEntries((Object.keys(config.metrics) as (keyof RaftMetrics)[]).map(one)) as RaftMetrics
+  const lacking = (Object.keys(metrics) as (keyof RaftMetrics)[]).filter((key) => Number.isNaN(metrics[key]))
   if (lacking.length === 0) return metrics
   throw new HoldfastError(
     'SOURCE_UNFIT',
@@ -45,7 +45,7 @@ export async function metricsOf(config: RaftClusterConfig, node: Node, signal?: 
   )
 }
 
-export interface Reply {
+export interface AdminApiReply {
   ok: boolean
   status: number
   text: string
@@ -54,10 +54,10 @@ export interface Reply {
 }
 
 /** Sends an HTTP request without following redirects. Returns undefined if the connection fails or times out. */
-export async function call(url: string, method: string, signal?: AbortSignal): Promise<Reply | undefined> {
-  const given = AbortSignal.timeout(CALL_MS)
+export async function callAdminApi(url: string, method: string, signal?: AbortSignal): Promise<AdminApiReply | undefined> {
+  const timeout = AbortSignal.timeout(CALL_MS)
   try {
-    const reply = await fetch(url, { method, redirect: 'manual', signal: signal ? AbortSignal.any([signal, given]) : given })
+    const reply = await fetch(url, { method, redirect: 'manual', signal: signal ? AbortSignal.any([signal, timeout]) : timeout })
     const text = await reply.text()
     const location = reply.headers.get('location')
     return { ok: reply.ok, status: reply.status, text, ...(location && { leader: new URL(location, url).host }) }
@@ -71,22 +71,22 @@ export async function call(url: string, method: string, signal?: AbortSignal): P
  * Waits until exactly one node reports itself as leader. A deposed leader may keep doing so for a while.
  * @throws SOURCE_UNREACHABLE after the timeout.
  */
-export async function leaderOf(
+export async function waitForLeader(
   config: RaftClusterConfig,
   signal?: AbortSignal,
   timeoutMs = ELECTION_MS,
-): Promise<{ node: Node; metrics: Metrics }> {
-  const look = async () => {
-    const leaders: { node: Node; metrics: Metrics }[] = []
-    for (const node of nodesOf(config)) {
-      const metrics = await metricsOf(config, node, signal)
+): Promise<{ node: RaftNode; metrics: RaftMetrics }> {
+  const findSingleLeader = async () => {
+    const leaders: { node: RaftNode; metrics: RaftMetrics }[] = []
+    for (const node of listNodes(config)) {
+      const metrics = await readMetrics(config, node, signal)
       if (metrics?.isLeader === 1) leaders.push({ node, metrics })
     }
     return leaders.length === 1 && leaders[0]
   }
-  const named = nodesOf(config).map(({ addr }) => addr)
+  const named = listNodes(config).map(({ addr }) => addr)
   try {
-    return await until(look, { timeoutMs, everyMs: 200, what: `one of ${named.join(', ')} to lead`, ...(signal && { signal }) })
+    return await until(findSingleLeader, { timeoutMs, everyMs: 200, what: `one of ${named.join(', ')} to lead`, ...(signal && { signal }) })
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
     throw new HoldfastError('SOURCE_UNREACHABLE', `the cluster has no leader: ${messageOf(error)}`, {
@@ -97,35 +97,35 @@ export async function leaderOf(
   }
 }
 
-type Commands = keyof RaftClusterConfig['commands']
+type CommandName = keyof RaftClusterConfig['commands']
 
 /** Builds a configured command with its placeholders replaced. */
-export function commandOf(config: RaftClusterConfig, name: Commands, fill: Readonly<Record<string, string>>): Command {
+export function buildCommand(config: RaftClusterConfig, name: CommandName, fill: Readonly<Record<string, string>>): Command {
   const all: Record<string, string> = { admin: config.programs.admin, ...fill }
-  const [program = '', ...args] = config.commands[name].map((word) => filled(word, all))
+  const [program = '', ...args] = config.commands[name].map((word) => fillPlaceholders(word, all))
   return { program, args }
 }
 
 /** Replaces `{name}` placeholders in a single pass, so inserted values are not expanded again. */
-export const filled = (text: string, values: Readonly<Record<string, string>>): string =>
+export const fillPlaceholders = (text: string, values: Readonly<Record<string, string>>): string =>
   text.replaceAll(/\{(\w+)\}/g, (whole, key: string) => values[key] ?? whole)
 
 /** Runs a configured command on the worker and returns its standard output. */
-export async function ask(
+export async function runAdminCommand(
   config: RaftClusterConfig,
-  name: Commands,
+  name: CommandName,
   fill: Readonly<Record<string, string>>,
   signal?: AbortSignal,
 ): Promise<string> {
-  return (await run(commandOf(config, name, fill), { timeoutMs: COMMAND_MS, ...(signal && { signal }) })).stdout
+  return (await run(buildCommand(config, name, fill), { timeoutMs: COMMAND_MS, ...(signal && { signal }) })).stdout
 }
 
-export async function infoOf(
+export async function readClusterInfo(
   config: RaftClusterConfig,
-  node: Pick<Node, 'addr'>,
+  node: Pick<RaftNode, 'addr'>,
   signal?: AbortSignal,
-): Promise<{ info: Info; text: string }> {
-  const text = await ask(config, 'info', { addr: node.addr }, signal)
+): Promise<{ info: RaftClusterInfo; text: string }> {
+  const text = await runAdminCommand(config, 'info', { addr: node.addr }, signal)
   try {
     return { info: infoSchema.parse(JSON.parse(text)), text }
   } catch (error) {

@@ -1,13 +1,13 @@
 /** Configuration schema for Raft cluster sources: the nodes, their admin API and their admin commands. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
 
 const folder = z.string().regex(/^\/.*[^/]$/, 'write the full path, like /var/lib/neumann')
 const metric = (what: string, named: string) => z.string().default(named).describe(what)
-const calls = (what: string, ...words: string[]) => command.default(words).describe(what)
-const AT = ['{admin}', '--addr', '{addr}']
-const IN = ['{admin}', '--data-dir', '{dataDir}']
+const commandOption = (what: string, ...words: string[]) => command.default(words).describe(what)
+const ADMIN_WITH_ADDR = ['{admin}', '--addr', '{addr}']
+const ADMIN_WITH_DATA_DIR = ['{admin}', '--data-dir', '{dataDir}']
 
 const node = z.strictObject({
   url: z
@@ -29,18 +29,18 @@ const node = z.strictObject({
 export type NodeConfig = z.infer<typeof node>
 
 /** Default pattern for WAL segment names, as Neumann writes them. */
-export const NAMES = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
+export const DEFAULT_SEGMENT_PATTERN = '^(?<first>\\d+)-(?<last>\\d+)\\.wal$'
 
 const names = z
   .string()
-  .default(NAMES)
+  .default(DEFAULT_SEGMENT_PATTERN)
   .refine(
-    (text) => ['(?<first>', '(?<last>'].every((group) => text.includes(group)) && isExpression(text),
+    (text) => ['(?<first>', '(?<last>'].every((group) => text.includes(group)) && isValidRegExp(text),
     'write a regular expression with the groups first and last',
   )
   .describe('regular expression for the names of segments; its groups first and last are the entries')
 
-function isExpression(text: string): boolean {
+function isValidRegExp(text: string): boolean {
   try {
     return new RegExp(text) instanceof RegExp
   } catch {
@@ -58,7 +58,7 @@ const wal = z.union([
 ])
 
 const query = z.strictObject({
-  name: assertionName,
+  name: checkNameSchema,
   query: z.string().describe('query on the restored node'),
   equals: z.string().describe('expected output'),
 })
@@ -66,7 +66,7 @@ const query = z.strictObject({
 /** Schema of a source with `driver: raft-cluster`. The defaults for endpoints, metrics and commands match Neumann. */
 export const raftClusterSource = z.strictObject({
   driver: z.literal('raft-cluster'),
-  ...everySource,
+  ...commonSourceFields,
   nodes: z
     .record(name, node)
     .refine((nodes) => Object.keys(nodes).length > 0, 'add at least one node')
@@ -80,8 +80,8 @@ export const raftClusterSource = z.strictObject({
     .prefault({})
     .describe('folders inside dataDir'),
   wal: wal.optional().describe('log archive, for recovery to a point in time. A restored cluster needs a new one'),
-  schedules: schedulesOf('snapshot', 'full'),
-  verify: verifyWith(query),
+  schedules: buildSchedulesSchema('snapshot', 'full'),
+  verify: buildVerifySchema(query),
   endpoints: z
     .strictObject({
       snapshot: z
@@ -105,17 +105,22 @@ export const raftClusterSource = z.strictObject({
   programs: z.strictObject({ admin: z.string().default('neumann-admin') }).prefault({}),
   commands: z
     .strictObject({
-      info: calls('prints the cluster as JSON: cluster, members with id and addr', ...AT, 'cluster-info'),
-      status: calls('exit code 0 if the cluster is healthy', ...AT, 'cluster-status'),
-      pause: calls('pauses writes', ...AT, 'pause-writes'),
-      resume: calls('resumes writes', ...AT, 'resume-writes'),
-      stats: calls('prints a line with total_entries and a number', ...AT, 'stats'),
-      query: calls('prints the answer to {sql}', ...AT, 'query', '{sql}'),
-      bootstrap: calls('creates a cluster from the data of one node, with new addresses', ...AT, 'init-cluster', '--bootstrap'),
-      verifyChecksums: calls('exit code 0 if the files of a folder are undamaged', ...IN, 'verify-checksums'),
-      walReplay: calls(
+      info: commandOption('prints the cluster as JSON: cluster, members with id and addr', ...ADMIN_WITH_ADDR, 'cluster-info'),
+      status: commandOption('exit code 0 if the cluster is healthy', ...ADMIN_WITH_ADDR, 'cluster-status'),
+      pause: commandOption('pauses writes', ...ADMIN_WITH_ADDR, 'pause-writes'),
+      resume: commandOption('resumes writes', ...ADMIN_WITH_ADDR, 'resume-writes'),
+      stats: commandOption('prints a line with total_entries and a number', ...ADMIN_WITH_ADDR, 'stats'),
+      query: commandOption('prints the answer to {sql}', ...ADMIN_WITH_ADDR, 'query', '{sql}'),
+      bootstrap: commandOption(
+        'creates a cluster from the data of one node, with new addresses',
+        ...ADMIN_WITH_ADDR,
+        'init-cluster',
+        '--bootstrap',
+      ),
+      verifyChecksums: commandOption('exit code 0 if the files of a folder are undamaged', ...ADMIN_WITH_DATA_DIR, 'verify-checksums'),
+      walReplay: commandOption(
         'replays the log up to {until}, in the folder of a stopped node',
-        ...IN,
+        ...ADMIN_WITH_DATA_DIR,
         ...['wal-replay', '--wal-dir', '{walDir}', '--until', '{until}'],
       ),
     })

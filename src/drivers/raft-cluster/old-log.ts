@@ -1,22 +1,25 @@
 /** What of the archived log no recovery point is replayed with any more: all before the entry of the oldest that goes with it. */
-import { gapsIn } from '../../core/log.ts'
+import { findEntryGaps } from '../../core/log.ts'
 import { planLogExpiry } from '../../core/log-expiry.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { LogKeeping, LogLeaving } from '../driver.ts'
+import type { LogRetentionRequest, LogRetentionPlan } from '../driver.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { fact } from './parts.ts'
-import { archiveNameOf, namesOf, segmentsOf } from './wal.ts'
+import { getInventoryValue } from './parts.ts'
+import { getArchiveName, getSegmentPattern, parseSegments } from './wal.ts'
 
 /** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
-export function planLog({ wal }: Pick<RaftClusterConfig, 'wal'>, { archive, held, points, before }: LogKeeping): LogLeaving {
+export function planWalPruning(
+  { wal }: Pick<RaftClusterConfig, 'wal'>,
+  { archive, held, points, before }: LogRetentionRequest,
+): LogRetentionPlan {
   const [oldest] = points
-    .filter((manifest) => fact(manifest, 'wal', 'archive') === archive)
-    .sort((a, b) => entryOf(a) - entryOf(b) || (a.id < b.id ? -1 : 1))
+    .filter((manifest) => getInventoryValue(manifest, 'wal', 'archive') === archive)
+    .sort((a, b) => getLastEntry(a) - getLastEntry(b) || (a.id < b.id ? -1 : 1))
   // Keep the current archive even if no recovery point uses it yet. An unused archive from before a restore can be pruned entirely.
-  if (!oldest && wal && archiveNameOf(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
-  const segments = segmentsOf(namesOf(wal), held)
-  const { go, needed } = planLogExpiry(segments, oldest ? entryOf(oldest) : Number.POSITIVE_INFINITY, before)
-  const gaps = oldest ? gapsIn(segments, entryOf(oldest)) : []
+  if (!oldest && wal && getArchiveName(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
+  const segments = parseSegments(getSegmentPattern(wal), held)
+  const { go, needed } = planLogExpiry(segments, oldest ? getLastEntry(oldest) : Number.POSITIVE_INFINITY, before)
+  const gaps = oldest ? findEntryGaps(segments, getLastEntry(oldest)) : []
   return {
     go,
     ...(oldest && needed > 0 && { needed: { segments: needed, by: oldest.id } }),
@@ -25,4 +28,4 @@ export function planLog({ wal }: Pick<RaftClusterConfig, 'wal'>, { archive, held
 }
 
 /** Returns the last entry in a recovery point. Defaults to 0, so that all segments are kept. */
-const entryOf = (manifest: Manifest): number => Number(fact(manifest, 'snapshot', 'index') ?? 0)
+const getLastEntry = (manifest: Manifest): number => Number(getInventoryValue(manifest, 'snapshot', 'index') ?? 0)

@@ -7,38 +7,43 @@
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
-import { ask, leaderOf } from './cluster.ts'
-import { doOn, line, type Node, nodesOf, type Origin, stagesOf, unreachable, writeOn } from './node.ts'
+import { runAdminCommand, waitForLeader } from './cluster.ts'
+import { runOnNode, shellLine, type RaftNode, listNodes, type RaftContext, stagingRoot, getShellError, writeNodeFile } from './node.ts'
 
-export interface Pausing {
+export interface WritePause {
   since: number
   /** True if writes were already paused. Holdfast then leaves them paused. */
   byOthers: boolean
 }
 
-const MARK = 'paused'
-const markOf = (node: Node, source: string, id: string): string => join(stagesOf(node, source), id, MARK)
+const PAUSE_MARKER_FILE = 'paused'
+const pauseMarkerPath = (node: RaftNode, source: string, id: string): string => join(stagingRoot(node, source), id, PAUSE_MARKER_FILE)
 
 /** Runs `act` with writes paused. Resumes them afterwards, even on failure, unless they were already paused. */
-export async function paused<T>(origin: Origin, context: DriverContext, id: string, act: (pausing: Pausing) => Promise<T>): Promise<T> {
+export async function withWritesPaused<T>(
+  origin: RaftContext,
+  context: DriverContext,
+  id: string,
+  act: (pausing: WritePause) => Promise<T>,
+): Promise<T> {
   const { config } = origin
   const { signal } = context
-  const { node, metrics } = await leaderOf(config, signal)
+  const { node, metrics } = await waitForLeader(config, signal)
   if (metrics.writesPaused === 1) return act({ since: performance.now(), byOthers: true })
-  await mark(origin, id, signal)
+  await writePauseMarkers(origin, id, signal)
   const since = performance.now()
   try {
     context.onProgress({ phase: 'pause writes' })
-    await ask(config, 'pause', { addr: node.addr }, signal)
+    await runAdminCommand(config, 'pause', { addr: node.addr }, signal)
     return await act({ since, byOthers: false })
   } finally {
-    await resumeOurs(origin, context, id)
+    await resumeOwnPause(origin, context, id)
   }
 }
 
 /** Writes the marker to every reachable node, because the leader may change before it is read. */
-async function mark({ config, source }: Origin, id: string, signal: AbortSignal): Promise<void> {
-  const nodes = await reachable(config, signal)
+async function writePauseMarkers({ config, source }: RaftContext, id: string, signal: AbortSignal): Promise<void> {
+  const nodes = await listReachableNodes(config, signal)
   if (nodes.length === 0)
     throw new HoldfastError(
       'SOURCE_UNREACHABLE',
@@ -47,13 +52,13 @@ async function mark({ config, source }: Origin, id: string, signal: AbortSignal)
         object: source,
       },
     )
-  const text = `${JSON.stringify({ id, nodes: nodes.map(({ name }) => name) } satisfies Mark)}\n`
-  for (const node of nodes) await writeOn(node, markOf(node, source, id), text, signal)
+  const text = `${JSON.stringify({ id, nodes: nodes.map(({ name }) => name) } satisfies PauseMarker)}\n`
+  for (const node of nodes) await writeNodeFile(node, pauseMarkerPath(node, source, id), text, signal)
 }
 
-async function reachable(config: Origin['config'], signal?: AbortSignal): Promise<Node[]> {
-  const found: Node[] = []
-  for (const node of nodesOf(config)) if ((await unreachable(node, signal)) === undefined) found.push(node)
+async function listReachableNodes(config: RaftContext['config'], signal?: AbortSignal): Promise<RaftNode[]> {
+  const found: RaftNode[] = []
+  for (const node of listNodes(config)) if ((await getShellError(node, signal)) === undefined) found.push(node)
   return found
 }
 
@@ -61,12 +66,12 @@ async function reachable(config: Origin['config'], signal?: AbortSignal): Promis
  * Resumes writes that were paused for the recovery point `id`, or for any backup of the source, and removes the markers. Ignores
  * cancellation.
  */
-export async function resumeOurs(origin: Origin, context: Pick<DriverContext, 'onProgress'>, id?: string): Promise<void> {
+export async function resumeOwnPause(origin: RaftContext, context: Pick<DriverContext, 'onProgress'>, id?: string): Promise<void> {
   const { config, source } = origin
-  const nodes = await reachable(config)
-  const marks = new Map<string, { nodes: string[]; on: Node[] }>()
+  const nodes = await listReachableNodes(config)
+  const marks = new Map<string, { nodes: string[]; on: RaftNode[] }>()
   for (const node of nodes)
-    for (const found of await marksOn(node, source)) {
+    for (const found of await readPauseMarkers(node, source)) {
       if (id !== undefined && found.id !== id) continue
       const mark = marks.get(found.id) ?? { nodes: found.nodes, on: [] }
       marks.set(found.id, { ...mark, on: [...mark.on, node] })
@@ -77,38 +82,39 @@ export async function resumeOurs(origin: Origin, context: Pick<DriverContext, 'o
     context.onProgress({ phase: 'resume writes' })
     await resume(origin)
   }
-  for (const [marked, { on }] of marks) for (const node of on) await doOn(node, line('rm', '-f', '--', markOf(node, source, marked)))
+  for (const [marked, { on }] of marks)
+    for (const node of on) await runOnNode(node, shellLine('rm', '-f', '--', pauseMarkerPath(node, source, marked)))
 }
 
-interface Mark {
+interface PauseMarker {
   id: string
   nodes: string[]
 }
 
-async function marksOn(node: Node, source: string): Promise<Mark[]> {
-  const stages = line(stagesOf(node, source))
-  const found = await doOn(
+async function readPauseMarkers(node: RaftNode, source: string): Promise<PauseMarker[]> {
+  const stages = shellLine(stagingRoot(node, source))
+  const found = await runOnNode(
     node,
-    `if [ -d ${stages} ]; then cd ${stages}; find . -mindepth 2 -maxdepth 2 -name ${MARK} -exec cat {} \\; ; fi`,
+    `if [ -d ${stages} ]; then cd ${stages}; find . -mindepth 2 -maxdepth 2 -name ${PAUSE_MARKER_FILE} -exec cat {} \\; ; fi`,
   )
-  return found.split('\n').flatMap((text) => (text === '' ? [] : [JSON.parse(text) as Mark]))
+  return found.split('\n').flatMap((text) => (text === '' ? [] : [JSON.parse(text) as PauseMarker]))
 }
 
-const TRIES = 3
+const MAX_RESUME_ATTEMPTS = 3
 
 /** Resumes writes and confirms the result in the leader's metrics. */
-async function resume({ config }: Origin): Promise<void> {
+async function resume({ config }: RaftContext): Promise<void> {
   let problem = 'they are still paused'
-  for (let count = 0; count < TRIES; count += 1) {
-    const { node, metrics } = await leaderOf(config)
+  for (let count = 0; count < MAX_RESUME_ATTEMPTS; count += 1) {
+    const { node, metrics } = await waitForLeader(config)
     if (metrics.writesPaused !== 1) return
-    await ask(config, 'resume', { addr: node.addr }).catch((error: unknown) => {
+    await runAdminCommand(config, 'resume', { addr: node.addr }).catch((error: unknown) => {
       problem = messageOf(error)
     })
   }
-  if ((await leaderOf(config)).metrics.writesPaused !== 1) return
+  if ((await waitForLeader(config)).metrics.writesPaused !== 1) return
   throw new HoldfastError('PROCESS_FAILED', `Writes are still paused, because resuming them after the backup failed: ${problem}`, {
-    object: nodesOf(config)[0].addr,
-    next: `resume them now: ${config.commands.resume.join(' ').replace('{admin}', config.programs.admin).replace('{addr}', nodesOf(config)[0].addr)}`,
+    object: listNodes(config)[0].addr,
+    next: `resume them now: ${config.commands.resume.join(' ').replace('{admin}', config.programs.admin).replace('{addr}', listNodes(config)[0].addr)}`,
   })
 }

@@ -1,38 +1,38 @@
 /** Read-only checks that a Raft cluster backup can succeed. */
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
-import { bytesOn } from './capture.ts'
-import { infoOf, type Info, leaderOf } from './cluster.ts'
-import { isThere, type Node, nodesOf, type Origin, unreachable } from './node.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { measureNodeBytes } from './capture.ts'
+import { readClusterInfo, type RaftClusterInfo, waitForLeader } from './cluster.ts'
+import { existsOnNode, type RaftNode, listNodes, type RaftContext, getShellError } from './node.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
-export async function preflight(origin: Origin, { signal, onProgress }: DriverContext): Promise<Preflight> {
+export async function preflight(origin: RaftContext, { signal, onProgress }: DriverContext): Promise<PreflightResult> {
   onProgress({ phase: 'preflight' })
   const { config } = origin
-  const { node: leader, metrics } = await leaderOf(config, signal)
-  const why = await unreachable(leader, signal)
+  const { node: leader, metrics } = await waitForLeader(config, signal)
+  const why = await getShellError(leader, signal)
   if (why !== undefined)
     throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the files of the leader ${leader.name}: ${why}`, {
       object: leader.name,
       next: `correct nodes.${leader.name}.shell: it runs a line of shell on that node`,
     })
-  const { info } = await infoOf(config, leader, signal)
+  const { info } = await readClusterInfo(config, leader, signal)
   return {
     versions: { engine: info.version ?? 'unknown' },
-    estimateBytes: Math.max(1, await bytesOn(leader, origin, signal)),
+    estimateBytes: Math.max(1, await measureNodeBytes(leader, origin, signal)),
     findings: [
-      members(info, nodesOf(config)),
-      await dataFolder(origin, leader, signal),
-      ...(await others(origin, leader, signal)),
-      pauses(metrics.writesPaused),
+      checkMembers(info, listNodes(config)),
+      await checkDataDir(origin, leader, signal),
+      ...(await checkFollowerShells(origin, leader, signal)),
+      checkWritesAccepted(metrics.writesPaused),
     ],
   }
 }
 
 /** Checks that every member is configured. A restore would not stop or clear an unlisted node, which would bring its old data back. */
-function members({ members: there }: Info, nodes: readonly Node[]): Finding {
+function checkMembers({ members: there }: RaftClusterInfo, nodes: readonly RaftNode[]): PreflightCheck {
   const unknown = there.filter(({ addr }) => !nodes.some((node) => node.addr === addr)).map(({ addr }) => addr)
   return {
     name: 'members',
@@ -46,9 +46,9 @@ function members({ members: there }: Info, nodes: readonly Node[]): Finding {
   }
 }
 
-async function dataFolder({ config }: Origin, leader: Node, signal: AbortSignal): Promise<Finding> {
+async function checkDataDir({ config }: RaftContext, leader: RaftNode, signal: AbortSignal): Promise<PreflightCheck> {
   const folder = join(leader.dataDir, config.folders.raft)
-  const ok = await isThere(leader, folder, signal)
+  const ok = await existsOnNode(leader, folder, signal)
   return {
     name: 'data folder',
     ok,
@@ -58,11 +58,11 @@ async function dataFolder({ config }: Origin, leader: Node, signal: AbortSignal)
   }
 }
 
-async function others({ config }: Origin, leader: Node, signal: AbortSignal): Promise<Finding[]> {
-  const found: Finding[] = []
-  for (const node of nodesOf(config)) {
+async function checkFollowerShells({ config }: RaftContext, leader: RaftNode, signal: AbortSignal): Promise<PreflightCheck[]> {
+  const found: PreflightCheck[] = []
+  for (const node of listNodes(config)) {
     if (node.name === leader.name) continue
-    const why = await unreachable(node, signal)
+    const why = await getShellError(node, signal)
     if (why !== undefined)
       found.push({
         name: `files of ${node.name}`,
@@ -75,7 +75,7 @@ async function others({ config }: Origin, leader: Node, signal: AbortSignal): Pr
   return found
 }
 
-function pauses(paused: number): Finding {
+function checkWritesAccepted(paused: number): PreflightCheck {
   return {
     name: 'writes',
     ok: paused !== 1,

@@ -5,101 +5,106 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import { stopMarked } from '../../process/marked.ts'
-import { shellWord } from '../../core/shell.ts'
-import { partOf } from '../common/part.ts'
-import type { ArtifactSource, DriverContext, Restored, RestoreTarget } from '../driver.ts'
-import { makeOwnFolder, removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
-import { commandOf } from './cluster.ts'
-import { bytesOf } from './listing.ts'
-import { nodesOf, type Origin } from './node.ts'
-import { filesOf, nodeOfConfig, STATE, untarScript } from './parts.ts'
-import { configBelow, configIn, dataIn, layoutOf, nodeIn, walIn } from './places.ts'
-import { sawBeyond, type Stopped, stoppedAt, unplayable, untilOf } from './replay.ts'
-import { fetchRoute, notesOf, routeTo } from './wal.ts'
-import { copyForNode, startNode } from './scratch.ts'
-import { describe } from '../../process/command.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { requireManifestPart } from '../common/part.ts'
+import type { ArtifactSource, DriverContext, RestoreOutput, ReplayStopTarget } from '../driver.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
+import { buildCommand } from './cluster.ts'
+import { sumFileBytes } from './listing.ts'
+import { listNodes, type RaftContext } from './node.ts'
+import { readFileListing, nodeOfConfig, STATE_PART, untarScript } from './parts.ts'
+import { relativeConfigDir, resolveConfigDir, restoredDataDir, getStateLayout, scratchNodeDir, scratchWalDir } from './places.ts'
+import { hasPassedTarget, type ReplayStop, requireTargetReached, toReplayError, getReplayUntil } from './replay.ts'
+import { fetchSegments, describeReplicaWal, planReplay } from './wal.ts'
+import { copyForNode, startScratchNode } from './scratch.ts'
+import { describeCommand } from '../../process/command.ts'
 import { orCancelled } from '../common/cancelled.ts'
 
-export interface Wanted {
+export interface RaftRestoreOptions {
   dir: string
-  to?: RestoreTarget
+  to?: ReplayStopTarget
 }
 
 export async function restore(
-  origin: Origin,
+  origin: RaftContext,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, to }: Wanted,
-): Promise<Restored> {
+  { dir, to }: RaftRestoreOptions,
+): Promise<RestoreOutput> {
   const { config } = origin
   try {
-    await destroy(dir)
-    await makeOwnFolder(dir)
-    await fillData(origin, context, manifest, source, dir)
-    const replayed = to ? await replay(origin, context, manifest, dir, to) : undefined
-    if (config.scratch) await tryNode(origin, context, dir, replayed !== undefined)
-    const connection = config.scratch || replayed ? nodeIn(dir) : dataIn(dir)
+    await destroyScratch(dir)
+    await createMarkedDir(dir)
+    await unpackRecoveryPoint(origin, context, manifest, source, dir)
+    const replayed = to ? await replayWal(origin, context, manifest, dir, to) : undefined
+    if (config.scratch) await tryStartScratchNode(origin, context, dir, replayed !== undefined)
+    const connection = config.scratch || replayed ? scratchNodeDir(dir) : restoredDataDir(dir)
     return {
       ...replayed,
-      target: { kind: 'scratch', dir, connection, database: manifest.source, connect: await lookAt(origin, dir) },
-      bytes: bytesOf(await filesOf(manifest, source)),
+      target: { kind: 'scratch', dir, connection, database: manifest.source, connect: await buildInspectCommand(origin, dir) },
+      bytes: sumFileBytes(await readFileListing(manifest, source)),
     }
   } catch (error) {
-    await destroy(dir)
+    await destroyScratch(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
 }
 
 /** Starts the scratch node. A failed start is ignored here, because verification reports it with its cause. */
-async function tryNode({ config }: Origin, { signal, onProgress }: DriverContext, dir: string, replayed: boolean): Promise<void> {
+async function tryStartScratchNode(
+  { config }: RaftContext,
+  { signal, onProgress }: DriverContext,
+  dir: string,
+  replayed: boolean,
+): Promise<void> {
   onProgress({ phase: 'start a node' })
   if (!replayed) await copyForNode(config, dir)
-  await startNode(config, dir, signal).catch((error: unknown) => {
+  await startScratchNode(config, dir, signal).catch((error: unknown) => {
     const damage = error instanceof HoldfastError && ['PROCESS_FAILED', 'PROCESS_TIMEOUT', 'SOURCE_UNREACHABLE'].includes(error.code)
     if (signal.aborted || !damage) throw error
   })
 }
 
 /** Replays the WAL on a copy, so that the restored files can still be compared with the manifest. */
-async function replay(
-  origin: Origin,
+async function replayWal(
+  origin: RaftContext,
   context: DriverContext,
   manifest: Manifest,
   dir: string,
-  to: RestoreTarget,
-): Promise<Pick<Restored, 'notes' | 'warnings'> & { stoppedAt: Stopped }> {
+  to: ReplayStopTarget,
+): Promise<Pick<RestoreOutput, 'notes' | 'warnings'> & { stoppedAt: ReplayStop }> {
   const { config } = origin
-  const route = await routeTo(origin, to, manifest)
+  const route = await planReplay(origin, to, manifest)
   await copyForNode(config, dir)
-  await fetchRoute(route, walIn(dir), context)
+  await fetchSegments(route, scratchWalDir(dir), context)
   context.onProgress({ phase: 'replay' })
-  const command = commandOf(config, 'walReplay', { dataDir: nodeIn(dir), walDir: walIn(dir), until: untilOf(to) })
+  const command = buildCommand(config, 'walReplay', { dataDir: scratchNodeDir(dir), walDir: scratchWalDir(dir), until: getReplayUntil(to) })
   const { stdout } = await run(command, { signal: context.signal }).catch((error: unknown) => {
-    throw unplayable(error, route, context.signal)
+    throw toReplayError(error, route, context.signal)
   })
-  const [notes, lacking] = sawBeyond(stdout) ? [notesOf(route), []] : [[], notesOf(route)]
+  const [notes, lacking] = hasPassedTarget(stdout) ? [describeReplicaWal(route), []] : [[], describeReplicaWal(route)]
   const warnings = [...lacking, ...route.archive.damaged]
   return {
-    stoppedAt: stoppedAt(stdout, to, manifest, route),
+    stoppedAt: requireTargetReached(stdout, to, manifest, route),
     ...(notes.length > 0 && { notes }),
     ...(warnings.length > 0 && { warnings }),
   }
 }
 
-export async function fillData(
-  origin: Origin,
+export async function unpackRecoveryPoint(
+  origin: RaftContext,
   { signal, onProgress }: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
   dir: string,
 ): Promise<void> {
   const { config } = origin
-  const data = dataIn(dir)
+  const data = restoredDataDir(dir)
   const unpacked = join(dir, 'unpacked')
   onProgress({ phase: 'restore', bytes: 0, totalBytes: manifest.sizeBytes })
-  await unpack(manifest, source, STATE, unpacked)
-  for (const [part, place] of Object.entries(layoutOf(config))) {
+  await unpack(manifest, source, STATE_PART, unpacked)
+  for (const [part, place] of Object.entries(getStateLayout(config))) {
     await mkdir(dirname(join(data, place)), { recursive: true, mode: 0o700 })
     await rename(join(unpacked, part), join(data, place)).catch((error: NodeJS.ErrnoException) => {
       // Only a cold backup contains a store.
@@ -113,33 +118,33 @@ export async function fillData(
     const name = nodeOfConfig(artifact)
     if (name !== undefined) await unpack(manifest, source, artifact.part, join(dir, 'config', name))
   }
-  await placeConfig(origin, manifest, dir)
+  await moveConfigIntoDataDir(origin, manifest, dir)
 }
 
 /** Moves the first available node configuration into the data directory, if the source keeps it there. Offline commands may need it. */
-async function placeConfig({ config }: Origin, manifest: Manifest, dir: string): Promise<void> {
-  const names = nodesOf(config).map(({ name }) => name)
+async function moveConfigIntoDataDir({ config }: RaftContext, manifest: Manifest, dir: string): Promise<void> {
+  const names = listNodes(config).map(({ name }) => name)
   const captured = manifest.artifacts.flatMap((artifact) => nodeOfConfig(artifact) ?? [])
   const first = names.find((name) => captured.includes(name))
-  if (first === undefined || configBelow(config) === undefined) return
-  const place = configIn(dataIn(dir), config)
+  if (first === undefined || relativeConfigDir(config) === undefined) return
+  const place = resolveConfigDir(restoredDataDir(dir), config)
   await mkdir(dirname(place), { recursive: true })
   await rename(join(dir, 'config', first), place)
 }
 
 async function unpack(manifest: Manifest, source: ArtifactSource, part: string, folder: string): Promise<void> {
   await mkdir(folder, { recursive: true, mode: 0o700 })
-  await source.feed(partOf(manifest, part), { program: 'sh', args: ['-c', untarScript(folder)] })
+  await source.feed(requireManifestPart(manifest, part), { program: 'sh', args: ['-c', untarScript(folder)] })
 }
 
-async function lookAt({ config }: Origin, dir: string): Promise<string> {
-  if (config.scratch) return `cat ${shellWord(join(dir, 'node.json'))}`
-  return describe(commandOf(config, 'verifyChecksums', { dataDir: dataIn(dir) }))
+async function buildInspectCommand({ config }: RaftContext, dir: string): Promise<string> {
+  if (config.scratch) return `cat ${quoteShellArg(join(dir, 'node.json'))}`
+  return describeCommand(buildCommand(config, 'verifyChecksums', { dataDir: restoredDataDir(dir) }))
 }
 
 /** Stops the scratch node and removes its directory. Idempotent, and may be called from any process. */
-export async function destroy(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+export async function destroyScratch(dir: string): Promise<void> {
+  await requireMarkedDir(dir)
   await stopMarked(dir)
-  await removeOwnFolder(dir)
+  await removeMarkedDir(dir)
 }

@@ -3,100 +3,111 @@ import { cp, mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { markOf, stopMarked } from '../../process/marked.ts'
+import { markerEnv, stopMarked } from '../../process/marked.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { allowSilence, LOCAL_IO_MS } from '../../process/watchdog.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { ask, filled, leaderOf, metricsOf } from './cluster.ts'
+import { runAdminCommand, fillPlaceholders, waitForLeader, readMetrics } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { configIn, dataIn, nodeIn } from './places.ts'
+import { resolveConfigDir, restoredDataDir, scratchNodeDir } from './places.ts'
 
 /** A source configuration that contains only the scratch node. */
-export type Alone = RaftClusterConfig
+export type ScratchClusterConfig = RaftClusterConfig
 
-const NOTE = 'node.json'
-const LOG = 'node.log'
-const ENDED = 'node.ended'
+const ADDRESS_FILE = 'node.json'
+const LOG_FILE = 'node.log'
+const EXIT_CODE_FILE = 'node.ended'
 const START_MS = 300_000
 
-const aloneAt = (config: RaftClusterConfig, dir: string, addr: string): Alone => ({
+const buildScratchConfig = (config: RaftClusterConfig, dir: string, addr: string): ScratchClusterConfig => ({
   ...config,
-  nodes: { scratch: { url: `http://${addr}`, dataDir: nodeIn(dir), configDir: configIn(nodeIn(dir), config), shell: ['sh', '-c'] } },
+  nodes: {
+    scratch: {
+      url: `http://${addr}`,
+      dataDir: scratchNodeDir(dir),
+      configDir: resolveConfigDir(scratchNodeDir(dir), config),
+      shell: ['sh', '-c'],
+    },
+  },
 })
 
 /** Returns the configuration of the scratch node in `dir`, or undefined if it does not respond. */
-export async function runningIn(config: RaftClusterConfig, dir: string, signal?: AbortSignal): Promise<Alone | undefined> {
-  const addr = await readFile(join(dir, NOTE), 'utf8').catch(ifMissing(undefined))
+export async function findRunningNode(
+  config: RaftClusterConfig,
+  dir: string,
+  signal?: AbortSignal,
+): Promise<ScratchClusterConfig | undefined> {
+  const addr = await readFile(join(dir, ADDRESS_FILE), 'utf8').catch(ifMissing(undefined))
   if (addr === undefined) return undefined
-  const alone = aloneAt(config, dir, addr)
+  const alone = buildScratchConfig(config, dir, addr)
   const [node] = Object.entries(alone.nodes).map(([name, one]) => ({ ...one, name, addr }))
-  return node && (await metricsOf(alone, node, signal)) ? alone : undefined
+  return node && (await readMetrics(alone, node, signal)) ? alone : undefined
 }
 
 /** Creates a writable copy of the restored data and writes the `scratch.config` files for it. */
 export async function copyForNode(config: RaftClusterConfig, dir: string): Promise<void> {
-  const node = nodeIn(dir)
+  const node = scratchNodeDir(dir)
   await stopMarked(dir)
   await rm(node, { recursive: true, force: true })
-  await allowSilence(cp(dataIn(dir), node, { recursive: true, preserveTimestamps: true }), LOCAL_IO_MS)
+  await allowSilence(cp(restoredDataDir(dir), node, { recursive: true, preserveTimestamps: true }), LOCAL_IO_MS)
   const { scratch } = config
   const files = Object.entries(scratch?.config ?? {})
   if (files.length === 0) return
   const addr = `127.0.0.1:${await freePort()}`
   const [host = '', port = ''] = addr.split(':')
-  const folder = configIn(node, config)
+  const folder = resolveConfigDir(node, config)
   // Discard the backed-up configuration, which names the production nodes and their WAL archive.
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })
   const values = { addr, host, port, dataDir: node }
-  for (const [name, text] of files) await writeFile(join(folder, name), filled(text, values))
-  await writeFile(join(dir, NOTE), addr)
+  for (const [name, text] of files) await writeFile(join(folder, name), fillPlaceholders(text, values))
+  await writeFile(join(dir, ADDRESS_FILE), addr)
 }
 
 /**
  * Starts the scratch node unless it is already running.
  * @throws PROCESS_FAILED with the end of its log if the node exits.
  */
-export async function startNode(config: RaftClusterConfig, dir: string, signal: AbortSignal): Promise<Alone> {
+export async function startScratchNode(config: RaftClusterConfig, dir: string, signal: AbortSignal): Promise<ScratchClusterConfig> {
   const { scratch } = config
   if (!scratch)
     throw new HoldfastError('CONFIG_INVALID', 'Cannot start a node to check the restore: the source has no scratch.start', {
       object: 'scratch.start',
     })
-  const running = await runningIn(config, dir, signal)
+  const running = await findRunningNode(config, dir, signal)
   if (running) return running
-  const addr = (await readFile(join(dir, NOTE), 'utf8').catch(ifMissing(undefined))) ?? `127.0.0.1:${await freePort()}`
-  await writeFile(join(dir, NOTE), addr)
+  const addr = (await readFile(join(dir, ADDRESS_FILE), 'utf8').catch(ifMissing(undefined))) ?? `127.0.0.1:${await freePort()}`
+  await writeFile(join(dir, ADDRESS_FILE), addr)
   const [host = '', port = ''] = addr.split(':')
-  const node = nodeIn(dir)
-  const values = { addr, host, port, dataDir: node, configDir: configIn(node, config) }
-  const words = scratch.start.map((word) => filled(word, values))
-  await rm(join(dir, ENDED), { force: true })
+  const node = scratchNodeDir(dir)
+  const values = { addr, host, port, dataDir: node, configDir: resolveConfigDir(node, config) }
+  const words = scratch.start.map((word) => fillPlaceholders(word, values))
+  await rm(join(dir, EXIT_CODE_FILE), { force: true })
   // The node outlives this call. Cleanup finds it by a marker in its environment.
-  const script = `( "$@" </dev/null >>${LOG} 2>&1; echo $? >${ENDED} ) </dev/null >/dev/null 2>&1 &`
-  await run({ program: 'setsid', args: ['sh', '-c', script, 'sh', ...words], cwd: dir, env: markOf(dir) }, { signal })
-  const alone = aloneAt(config, dir, addr)
-  await until(async () => (await hasEnded(dir)) || (await runningIn(config, dir, signal)) !== undefined, {
+  const script = `( "$@" </dev/null >>${LOG_FILE} 2>&1; echo $? >${EXIT_CODE_FILE} ) </dev/null >/dev/null 2>&1 &`
+  await run({ program: 'setsid', args: ['sh', '-c', script, 'sh', ...words], cwd: dir, env: markerEnv(dir) }, { signal })
+  const alone = buildScratchConfig(config, dir, addr)
+  await until(async () => (await hasEnded(dir)) || (await findRunningNode(config, dir, signal)) !== undefined, {
     timeoutMs: START_MS,
     everyMs: 100,
     what: `the node in ${dir} to answer`,
     signal,
   })
-  if (await hasEnded(dir)) throw await notStarted(dir)
-  if (scratch.bootstrap) await ask(alone, 'bootstrap', { addr }, signal)
-  await leaderOf(alone, signal)
+  if (await hasEnded(dir)) throw await startFailedError(dir)
+  if (scratch.bootstrap) await runAdminCommand(alone, 'bootstrap', { addr }, signal)
+  await waitForLeader(alone, signal)
   return alone
 }
 
-const hasEnded = (dir: string): Promise<boolean> => readFile(join(dir, ENDED)).then(() => true, ifMissing(false))
+const hasEnded = (dir: string): Promise<boolean> => readFile(join(dir, EXIT_CODE_FILE)).then(() => true, ifMissing(false))
 
-async function notStarted(dir: string): Promise<HoldfastError> {
-  const log = await readFile(join(dir, LOG), 'utf8').catch(() => '')
-  const said = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `the node in ${dir} stopped: ${said.slice(-1000)}`, {
+async function startFailedError(dir: string): Promise<HoldfastError> {
+  const log = await readFile(join(dir, LOG_FILE), 'utf8').catch(() => '')
+  const logTail = log.trimEnd().split('\n').slice(-6).join(' | ')
+  return new HoldfastError('PROCESS_FAILED', `the node in ${dir} stopped: ${logTail.slice(-1000)}`, {
     object: dir,
-    next: `read ${join(dir, LOG)}`,
+    next: `read ${join(dir, LOG_FILE)}`,
   })
 }
 

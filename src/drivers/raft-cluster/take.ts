@@ -1,14 +1,14 @@
 /** A snapshot by the admin API of the leader, awaited by its metrics; a leader that goes meanwhile is followed by the next one. */
-import { seconds } from '../../core/duration.ts'
+import { parseDurationSeconds } from '../../core/duration.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
-import { call, leaderOf, type Metrics, metricsOf } from './cluster.ts'
+import { callAdminApi, waitForLeader, type RaftMetrics, readMetrics } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { doOn, line, type Node, nodesOf } from './node.ts'
+import { runOnNode, shellLine, type RaftNode, listNodes } from './node.ts'
 
-export interface Taken {
-  node: Node
+export interface CompletedSnapshot {
+  node: RaftNode
   /** Name of the file or directory in the node's snapshot directory. */
   name: string
   index: number
@@ -19,18 +19,18 @@ export interface Taken {
 }
 
 /** Signals that the snapshot must be requested again, for example because the leader changed or is unreachable. */
-class Moved extends Error {}
+class RetrySnapshotError extends Error {}
 
 /** Requests a snapshot from the leader and waits until its metrics report completion. Retries on the new leader after a leader change. */
-export async function takeSnapshot(config: RaftClusterConfig, context: DriverContext): Promise<Taken> {
-  const timeoutMs = seconds(config.snapshotTimeout) * 1000
+export async function takeSnapshot(config: RaftClusterConfig, context: DriverContext): Promise<CompletedSnapshot> {
+  const timeoutMs = parseDurationSeconds(config.snapshotTimeout) * 1000
   const { signal } = context
   let why = ''
   const taken = async () => {
     try {
-      return await takeOnce(config, context)
+      return await requestSnapshot(config, context)
     } catch (error) {
-      if (!(error instanceof Moved)) throw error
+      if (!(error instanceof RetrySnapshotError)) throw error
       why = messageOf(error)
       return undefined
     }
@@ -41,20 +41,20 @@ export async function takeSnapshot(config: RaftClusterConfig, context: DriverCon
   })
 }
 
-async function takeOnce(config: RaftClusterConfig, context: DriverContext): Promise<Taken> {
+async function requestSnapshot(config: RaftClusterConfig, context: DriverContext): Promise<CompletedSnapshot> {
   const { signal } = context
-  const { node, metrics: before } = await leaderOf(config, signal)
+  const { node, metrics: before } = await waitForLeader(config, signal)
   context.onProgress({ phase: `snapshot on ${node.name}` })
   const [method = '', path = ''] = config.endpoints.snapshot.split(' ')
-  const reply = await call(`${node.url}${path}`, method, signal)
-  if (!reply) throw new Moved(`${node.name} did not answer`)
+  const reply = await callAdminApi(`${node.url}${path}`, method, signal)
+  if (!reply) throw new RetrySnapshotError(`${node.name} did not answer`)
   if (reply.leader !== undefined || reply.status === 503) {
-    requireKnown(config, reply.leader)
-    throw new Moved(`${node.name} does not lead any more`)
+    requireConfiguredLeader(config, reply.leader)
+    throw new RetrySnapshotError(`${node.name} does not lead any more`)
   }
   // A snapshot that is already running may lack recent entries, so request a new one after it.
-  if (reply.status === 409 && (await metricsOf(config, node, signal))?.snapshotInProgress === 1)
-    throw new Moved('another snapshot was under way')
+  if (reply.status === 409 && (await readMetrics(config, node, signal))?.snapshotInProgress === 1)
+    throw new RetrySnapshotError('another snapshot was under way')
   if (!reply.ok)
     throw new HoldfastError(
       'SOURCE_UNFIT',
@@ -64,17 +64,17 @@ async function takeOnce(config: RaftClusterConfig, context: DriverContext): Prom
         next: `correct what the message names; to try it by hand: curl -X ${method} ${node.url}${path}`,
       },
     )
-  const said = saidBy(reply.text)
-  const wanted = Math.max(said.index ?? 0, before.appliedIndex)
-  const after = await finished(config, context, { node, before, wanted })
-  const name = said.name ?? (await newestOn(node, config, signal))
+  const reported = parseSnapshotResponse(reply.text)
+  const wanted = Math.max(reported.index ?? 0, before.appliedIndex)
+  const after = await waitForSnapshot(config, context, { node, before, wanted })
+  const name = reported.name ?? (await findNewestSnapshot(node, config, signal))
   const at = new Date().toISOString()
   return { node, name, index: after.snapshotIndex, entriesAtLeast: before.totalEntries, entriesAtMost: after.totalEntries, at }
 }
 
 /** Fails immediately if the node redirects to a leader that is not configured, because a retry would not help. */
-function requireKnown(config: RaftClusterConfig, leader: string | undefined): void {
-  const known = nodesOf(config).map(({ addr }) => addr)
+function requireConfiguredLeader(config: RaftClusterConfig, leader: string | undefined): void {
+  const known = listNodes(config).map(({ addr }) => addr)
   if (leader === undefined || known.includes(leader)) return
   throw new HoldfastError('SOURCE_UNFIT', `the leader ${leader} is not among the nodes of the source: ${known.join(', ')}`, {
     object: leader,
@@ -82,24 +82,24 @@ function requireKnown(config: RaftClusterConfig, leader: string | undefined): vo
   })
 }
 
-interface Awaited {
-  node: Node
-  before: Metrics
+interface PendingSnapshot {
+  node: RaftNode
+  before: RaftMetrics
   wanted: number
 }
 /** How long to wait for a requested snapshot to start before requesting it again. */
-const BEGIN_MS = 10_000
+const SNAPSHOT_START_MS = 10_000
 
-async function finished(
+async function waitForSnapshot(
   config: RaftClusterConfig,
   { signal, onProgress }: DriverContext,
-  { node, before, wanted }: Awaited,
-): Promise<Metrics> {
-  const asked = performance.now()
-  const look = async () => {
+  { node, before, wanted }: PendingSnapshot,
+): Promise<RaftMetrics> {
+  const requestedAt = performance.now()
+  const poll = async () => {
     onProgress({ phase: `snapshot on ${node.name}` })
-    const now = await metricsOf(config, node, signal)
-    if (!now) throw new Moved(`${node.name} went away while it took a snapshot`)
+    const now = await readMetrics(config, node, signal)
+    if (!now) throw new RetrySnapshotError(`${node.name} went away while it took a snapshot`)
     if (now.snapshotFailures > before.snapshotFailures)
       throw new HoldfastError('PROCESS_FAILED', `the snapshot on ${node.name} failed`, {
         object: node.url,
@@ -107,16 +107,17 @@ async function finished(
       })
     if (now.snapshotInProgress === 1) return undefined
     if (now.snapshotIndex >= wanted) return now
-    if (now.isLeader !== 1) throw new Moved(`${node.name} does not lead any more`)
-    if (performance.now() - asked > BEGIN_MS) throw new Moved(`no snapshot of entry ${wanted} came to be on ${node.name}`)
+    if (now.isLeader !== 1) throw new RetrySnapshotError(`${node.name} does not lead any more`)
+    if (performance.now() - requestedAt > SNAPSHOT_START_MS)
+      throw new RetrySnapshotError(`no snapshot of entry ${wanted} came to be on ${node.name}`)
     return undefined
   }
-  const timeoutMs = seconds(config.snapshotTimeout) * 1000
-  return until(look, { timeoutMs, everyMs: 200, what: `the snapshot on ${node.name}`, signal })
+  const timeoutMs = parseDurationSeconds(config.snapshotTimeout) * 1000
+  return until(poll, { timeoutMs, everyMs: 200, what: `the snapshot on ${node.name}`, signal })
 }
 
 /** Extracts the snapshot's name and index from the response, if present. Without a name, the caller uses the newest snapshot. */
-function saidBy(text: string): { name?: string; index?: number } {
+function parseSnapshotResponse(text: string): { name?: string; index?: number } {
   try {
     const { name, index } = JSON.parse(text) as { name?: unknown; index?: unknown }
     return {
@@ -128,9 +129,9 @@ function saidBy(text: string): { name?: string; index?: number } {
   }
 }
 
-async function newestOn(node: Node, { folders }: RaftClusterConfig, signal: AbortSignal): Promise<string> {
+async function findNewestSnapshot(node: RaftNode, { folders }: RaftClusterConfig, signal: AbortSignal): Promise<string> {
   const folder = `${node.dataDir}/${folders.snapshots}`
-  const name = (await doOn(node, `${line('ls', '-t', folder)} | head -n 1`, { signal })).trim()
+  const name = (await runOnNode(node, `${shellLine('ls', '-t', folder)} | head -n 1`, { signal })).trim()
   if (name !== '') return name
   throw new HoldfastError('SOURCE_UNFIT', `${node.name} has no snapshot in ${folder}`, {
     object: folder,

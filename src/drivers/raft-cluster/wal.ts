@@ -2,29 +2,29 @@
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { byEntries, entriesOf, type Gap } from '../../core/log.ts'
+import { compareEntryRanges, parseEntryRange, type EntryGap } from '../../core/log.ts'
 import type { LogSegment } from '../../core/log-expiry.ts'
-import type { Windows } from '../../core/planning.ts'
+import type { RecoveryWindows } from '../../core/planning.ts'
 import type { Manifest } from '../../core/records.ts'
 import { copyLargeFile } from '../../process/local-files.ts'
-import { type Held, heldIn } from '../../wal/contents.ts'
-import { readWhole } from '../../wal/elsewhere.ts'
+import { type ArchivedWalFile, listWalFiles } from '../../wal/contents.ts'
+import { readWalWithFallback } from '../../wal/elsewhere.ts'
 import { fetchWal } from '../../wal/fetch.ts'
 import { parseWalName } from '../../wal/names.ts'
-import { findRecord } from '../../wal/record.ts'
-import type { DriverContext, DriverWiring, RestoreTarget } from '../driver.ts'
-import { NAMES, type RaftClusterConfig } from './config.ts'
-import type { Origin } from './node.ts'
-import { fact } from './parts.ts'
+import { findWalRecord } from '../../wal/record.ts'
+import type { DriverContext, DriverDependencies, ReplayStopTarget } from '../driver.ts'
+import { DEFAULT_SEGMENT_PATTERN, type RaftClusterConfig } from './config.ts'
+import type { RaftContext } from './node.ts'
+import { getInventoryValue } from './parts.ts'
 
-export interface Times {
+export interface SegmentTimes {
   /** When the archiver recorded the segment. The store's own timestamp may be later. */
   archivedAt: Date
   /** All entries up to this time are in this segment or earlier ones. It is well before `archivedAt` if archiving was delayed. */
   wholeUntil: Date
 }
 
-export interface WalArchive {
+export interface RaftWalArchive {
   name: string
   /** Sorted by entry number. */
   segments: LogSegment[]
@@ -32,61 +32,65 @@ export interface WalArchive {
   copyIn?: string
   /** Warnings about segments that were unreadable and were read from another repository. */
   damaged: string[]
-  times(segment: LogSegment): Promise<Times>
+  times(segment: LogSegment): Promise<SegmentTimes>
   fetch(segment: LogSegment, into: string, signal: AbortSignal): Promise<void>
 }
 
-type Wal = NonNullable<RaftClusterConfig['wal']>
+type WalConfig = NonNullable<RaftClusterConfig['wal']>
 
 /** Returns the archive name that recovery points record. Each history needs its own archive, because segment names do not identify it. */
-export const archiveNameOf = (wal: Wal): string => ('archive' in wal ? wal.archive : wal.dir)
+export const getArchiveName = (wal: WalConfig): string => ('archive' in wal ? wal.archive : wal.dir)
 
-export const namesOf = (wal: RaftClusterConfig['wal']): string => wal?.names ?? NAMES
+export const getSegmentPattern = (wal: RaftClusterConfig['wal']): string => wal?.names ?? DEFAULT_SEGMENT_PATTERN
 
-type From = Pick<Origin, 'config' | 'archive'>
+type ArchiveContext = Pick<RaftContext, 'config' | 'archive'>
 
 /** Opens an archive by its recorded name, which may predate a restore. A name that starts with `/` is a local directory. */
-export async function openArchive({ config, archive }: From, name: string, options?: { together?: boolean }): Promise<WalArchive> {
-  const names = namesOf(config.wal)
-  return name.startsWith('/') ? fromFolder(name, names) : fromRepository(name, names, archive, options)
+export async function openArchive(
+  { config, archive }: ArchiveContext,
+  name: string,
+  options?: { together?: boolean },
+): Promise<RaftWalArchive> {
+  const names = getSegmentPattern(config.wal)
+  return name.startsWith('/') ? openDirectoryArchive(name, names) : openRepositoryArchive(name, names, archive, options)
 }
 
 /**
  * Returns the name of the archive that the cluster currently writes to.
  * @throws TARGET_OUT_OF_RANGE if the source has no archive.
  */
-export function archiveOfSource({ wal }: Pick<RaftClusterConfig, 'wal'>): string {
-  if (wal) return archiveNameOf(wal)
+export function requireCurrentArchive({ wal }: Pick<RaftClusterConfig, 'wal'>): string {
+  if (wal) return getArchiveName(wal)
   throw new HoldfastError('TARGET_OUT_OF_RANGE', 'Cannot recover to a point in time: the source has no archive of its log', {
     object: 'wal',
     next: 'restore a recovery point by its id; to recover to any moment in the future, set wal of the source',
   })
 }
 
-async function fromRepository(
+async function openRepositoryArchive(
   name: string,
   names: string,
-  open: DriverWiring['archive'],
+  open: DriverDependencies['archive'],
   options?: { together?: boolean },
-): Promise<WalArchive> {
+): Promise<RaftWalArchive> {
   if (!open) throw new HoldfastError('UNEXPECTED', 'the driver has no access to its log archive', { object: name })
   const archive = await open(name, options)
-  const { held } = await heldIn(archive)
+  const { held } = await listWalFiles(archive)
   const damaged: string[] = []
   return {
     name,
     damaged,
-    segments: segmentsOf(names, held),
+    segments: parseSegments(names, held),
     ...(archive.copyIn !== undefined && { copyIn: archive.copyIn }),
     async times(segment) {
-      const { found: record } = await readWhole(archive, (place) => findRecord(place, parseWalName(segment.name)))
+      const { found: record } = await readWalWithFallback(archive, (place) => findWalRecord(place, parseWalName(segment.name)))
       const archivedAt = record ? new Date(record.archivedAt) : segment.archivedAt
       const writtenAt = record?.writtenAt === undefined ? archivedAt : new Date(record.writtenAt)
       return { archivedAt, wholeUntil: new Date(Math.min(writtenAt.getTime(), archivedAt.getTime())) }
     },
     async fetch(segment, into, signal) {
       const path = join(into, segment.name)
-      const { found, instead } = await readWhole(archive, (place) => fetchWal(place, segment.name, path, signal))
+      const { found, instead } = await readWalWithFallback(archive, (place) => fetchWal(place, segment.name, path, signal))
       if (instead) damaged.push(`${instead.why}; it was read from ${instead.place.copyIn ?? 'its own repository'}`)
       if (found) return
       throw new HoldfastError('TARGET_OUT_OF_RANGE', `${segment.name} was removed from ${name} meanwhile`, { object: segment.name })
@@ -94,57 +98,57 @@ async function fromRepository(
   }
 }
 
-async function fromFolder(dir: string, names: string): Promise<WalArchive> {
-  const there = await readdir(dir).catch((error: unknown) => {
+async function openDirectoryArchive(dir: string, names: string): Promise<RaftWalArchive> {
+  const fileNames = await readdir(dir).catch((error: unknown) => {
     throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot read the archive ${dir}: ${messageOf(error)}`, {
       object: dir,
       next: 'mount it on the worker, or correct wal.dir',
     })
   })
-  const segments = await Promise.all(there.map(async (name) => segmentOf(names, name, (await stat(join(dir, name))).mtime)))
+  const segments = await Promise.all(fileNames.map(async (name) => parseSegment(names, name, (await stat(join(dir, name))).mtime)))
   return {
     name: dir,
-    segments: inOrder(segments),
+    segments: sortSegments(segments),
     damaged: [],
     times: async ({ archivedAt }) => ({ archivedAt, wholeUntil: archivedAt }),
     fetch: (segment, into) => copyLargeFile(join(dir, segment.name), join(into, segment.name)),
   }
 }
 
-function segmentOf(names: string, name: string, archivedAt: Date): LogSegment | undefined {
-  const entries = entriesOf(new RegExp(names), name)
+function parseSegment(names: string, name: string, archivedAt: Date): LogSegment | undefined {
+  const entries = parseEntryRange(new RegExp(names), name)
   return entries && { name, ...entries, archivedAt }
 }
 
 /** Returns the segments sorted by entry number. Ignores files whose names do not match the pattern. */
-export const segmentsOf = (names: string, held: readonly Held[]): LogSegment[] =>
-  inOrder(held.map(({ name, archivedAt }) => segmentOf(names, name, archivedAt)))
+export const parseSegments = (names: string, held: readonly ArchivedWalFile[]): LogSegment[] =>
+  sortSegments(held.map(({ name, archivedAt }) => parseSegment(names, name, archivedAt)))
 
-const inOrder = (segments: readonly (LogSegment | undefined)[]): LogSegment[] =>
-  segments.filter((segment) => segment !== undefined).sort(byEntries)
+const sortSegments = (segments: readonly (LogSegment | undefined)[]): LogSegment[] =>
+  segments.filter((segment) => segment !== undefined).sort(compareEntryRanges)
 
-export interface Way {
+export interface SegmentChain {
   /** Segments with entries after the start entry, up to the first gap. */
   segments: LogSegment[]
   /** The last reachable entry. */
   through: number
-  gap?: Gap
+  gap?: EntryGap
 }
 
 /** Collects the contiguous segments after entry `index`. Segments from different leaders may overlap. */
-export function wayFrom(index: number, segments: readonly LogSegment[]): Way {
-  const way: Way = { segments: [], through: index }
+export function buildSegmentChain(index: number, segments: readonly LogSegment[]): SegmentChain {
+  const chain: SegmentChain = { segments: [], through: index }
   for (const segment of segments) {
-    if (segment.last <= way.through) continue
-    if (segment.first > way.through + 1) return { ...way, gap: { from: way.through + 1, to: segment.first - 1 } }
-    way.segments.push(segment)
-    way.through = segment.last
+    if (segment.last <= chain.through) continue
+    if (segment.first > chain.through + 1) return { ...chain, gap: { from: chain.through + 1, to: segment.first - 1 } }
+    chain.segments.push(segment)
+    chain.through = segment.last
   }
-  return way
+  return chain
 }
 
-export interface Route extends Way {
-  archive: WalArchive
+export interface WalReplayPlan extends SegmentChain {
+  archive: RaftWalArchive
   wholeUntil: Date
 }
 
@@ -152,8 +156,8 @@ export interface Route extends Way {
  * Plans the replay from a recovery point to a target.
  * @throws TARGET_OUT_OF_RANGE if the recovery point is newer than the target, or if entries before the target may be missing.
  */
-export async function routeTo(from: From, to: RestoreTarget, manifest: Manifest): Promise<Route> {
-  requireTime(to)
+export async function planReplay(from: ArchiveContext, to: ReplayStopTarget, manifest: Manifest): Promise<WalReplayPlan> {
+  requireTimeOrLatest(to)
   if (to.time !== undefined && Date.parse(to.time) < Date.parse(manifest.consistency.time))
     throw new HoldfastError(
       'TARGET_OUT_OF_RANGE',
@@ -163,38 +167,38 @@ export async function routeTo(from: From, to: RestoreTarget, manifest: Manifest)
         next: 'choose an older recovery point',
       },
     )
-  const { archive, ...way } = await wayOf(from, manifest)
-  const last = way.segments.pop()
+  const { archive, ...chain } = await findSegmentChain(from, manifest)
+  const last = chain.segments.pop()
   const times = last && (await archive.times(last))
-  if (times) way.segments.push({ ...last, archivedAt: times.archivedAt })
+  if (times) chain.segments.push({ ...last, archivedAt: times.archivedAt })
   const wholeUntil = times?.wholeUntil ?? new Date(manifest.consistency.time)
   // A gap after the target may be harmless. `requireTargetReached` decides after the replay.
-  if (way.gap && (to.time === undefined || Date.parse(to.time) >= wholeUntil.getTime())) throw gapped(archive.name, way.gap)
-  return { ...way, archive, wholeUntil }
+  if (chain.gap && (to.time === undefined || Date.parse(to.time) >= wholeUntil.getTime())) throw walGapError(archive.name, chain.gap)
+  return { ...chain, archive, wholeUntil }
 }
 
 /**
  * Finds the segments after a recovery point. On a gap, also searches the replicas, which may retain segments that the primary has pruned.
  */
-async function wayOf(from: From, manifest: Manifest): Promise<Way & Pick<Route, 'archive'>> {
-  const [name, index] = [archiveOfPoint(manifest), Number(fact(manifest, 'snapshot', 'index'))]
+async function findSegmentChain(from: ArchiveContext, manifest: Manifest): Promise<SegmentChain & Pick<WalReplayPlan, 'archive'>> {
+  const [name, index] = [requireRecordedArchive(manifest), Number(getInventoryValue(manifest, 'snapshot', 'index'))]
   const archive = await openArchive(from, name)
-  const way = wayFrom(index, archive.segments)
-  if (!way.gap) return { ...way, archive }
+  const chain = buildSegmentChain(index, archive.segments)
+  if (!chain.gap) return { ...chain, archive }
   const whole = await openArchive(from, name, { together: true })
-  return { ...wayFrom(index, whole.segments), archive: whole }
+  return { ...buildSegmentChain(index, whole.segments), archive: whole }
 }
 
 /** Returns a note on where the WAL ends if it was read from a replica. */
-export function notesOf({ archive, segments, through }: Route): string[] {
+export function describeReplicaWal({ archive, segments, through }: WalReplayPlan): string[] {
   if (archive.copyIn === undefined) return []
   const end = segments.at(-1)
   const until = end ? `, archived at ${end.archivedAt.toISOString()}` : ''
   return [`the log was read from its copy in ${archive.copyIn}, which ends with entry ${through}${until}`]
 }
 
-function archiveOfPoint(manifest: Manifest): string {
-  const own = fact(manifest, 'wal', 'archive')
+function requireRecordedArchive(manifest: Manifest): string {
+  const own = getInventoryValue(manifest, 'wal', 'archive')
   if (typeof own === 'string') return own
   throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot replay the log after ${manifest.id}: it was taken without a log archive`, {
     object: manifest.id,
@@ -202,7 +206,7 @@ function archiveOfPoint(manifest: Manifest): string {
   })
 }
 
-export function gapped(name: string, { from, to }: Gap): HoldfastError {
+export function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
   return new HoldfastError('TARGET_OUT_OF_RANGE', `the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
     object: name,
     next: 'choose a moment before the gap, or after the next recovery point; back up now, so that later moments can be recovered',
@@ -213,19 +217,19 @@ export function gapped(name: string, { from, to }: Gap): HoldfastError {
  * Selects the newest recovery point at or before the target.
  * @throws TARGET_OUT_OF_RANGE if there is none, or if its WAL has a gap before the target.
  */
-export async function baseFor(from: From, to: RestoreTarget, manifests: readonly Manifest[]): Promise<Manifest> {
-  requireTime(to)
+export async function selectBaseBackup(from: ArchiveContext, to: ReplayStopTarget, manifests: readonly Manifest[]): Promise<Manifest> {
+  requireTimeOrLatest(to)
   const until = to.time === undefined ? Number.POSITIVE_INFINITY : Date.parse(to.time)
-  const now = archiveOfSource(from.config)
+  const now = requireCurrentArchive(from.config)
   const [newest] = manifests
     .filter((manifest) => {
-      const own = fact(manifest, 'wal', 'archive')
+      const own = getInventoryValue(manifest, 'wal', 'archive')
       // `latest` refers to the current history, so the recovery point must use the current archive.
       return Date.parse(manifest.consistency.time) <= until && (to.latest ? own === now : own !== undefined)
     })
     .sort((a, b) => Date.parse(b.consistency.time) - Date.parse(a.consistency.time))
   if (newest) {
-    await routeTo(from, to, newest)
+    await planReplay(from, to, newest)
     return newest
   }
   const oldest = manifests.map(({ consistency }) => consistency.time).sort()[0] ?? 'never'
@@ -239,7 +243,7 @@ export async function baseFor(from: From, to: RestoreTarget, manifests: readonly
   )
 }
 
-export function requireTime(to: RestoreTarget): void {
+export function requireTimeOrLatest(to: ReplayStopTarget): void {
   if (to.time !== undefined || to.latest) return
   throw new HoldfastError('INPUT_INVALID', 'Cannot recover to this target: a Raft log is replayed to a time, or to its end', {
     object: Object.keys(to)[0] ?? 'target',
@@ -248,7 +252,11 @@ export function requireTime(to: RestoreTarget): void {
 }
 
 /** Downloads all segments of a replay into a directory. */
-export async function fetchRoute({ archive, segments }: Route, into: string, { signal, onProgress }: DriverContext): Promise<void> {
+export async function fetchSegments(
+  { archive, segments }: WalReplayPlan,
+  into: string,
+  { signal, onProgress }: DriverContext,
+): Promise<void> {
   await mkdir(into, { recursive: true, mode: 0o700 })
   for (const [parts, segment] of segments.entries()) {
     onProgress({ phase: `fetch ${segment.name}`, parts })
@@ -257,9 +265,9 @@ export async function fetchRoute({ archive, segments }: Route, into: string, { s
 }
 
 /** Returns the contiguous ranges of the archive and the gaps between them. A recovery needs a recovery point from within the range. */
-export function windowOf({ segments }: WalArchive): Windows {
-  const windows: Windows['windows'] = []
-  const gaps: Windows['gaps'] = []
+export function computeRecoveryWindows({ segments }: RaftWalArchive): RecoveryWindows {
+  const windows: RecoveryWindows['windows'] = []
+  const gaps: RecoveryWindows['gaps'] = []
   let through = 0
   for (const { name, first, last, archivedAt } of segments) {
     const time = archivedAt.toISOString()

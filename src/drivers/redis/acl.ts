@@ -1,30 +1,30 @@
 /** Backs up and restores ACL users, which an RDB file does not contain. Passwords appear only as hashes, as in `ACL LIST`. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Client } from './connect.ts'
+import type { RedisClient } from './connect.ts'
 
 export const ACL_PART = 'acl'
 
-export async function usersOf(client: Client): Promise<string> {
+export async function dumpUsers(client: RedisClient): Promise<string> {
   const lines = (await client.call('ACL', 'LIST')) as string[]
   return `${[...lines].sort().join('\n')}\n`
 }
 
 /** Applies the users in `ACL LIST` output and returns their names. Leaves other users unchanged. Idempotent. */
-export async function setUsers(client: Client, text: string): Promise<string[]> {
-  const users = text.trimEnd().split('\n').map(rulesOf)
+export async function setUsers(client: RedisClient, text: string): Promise<string[]> {
+  const users = text.trimEnd().split('\n').map(parseUserLine)
   for (const { name, rules } of users) {
     await client.call('ACL', 'SETUSER', name, 'reset', ...rules).catch((error: unknown) => {
       throw new HoldfastError('PROCESS_FAILED', `Cannot restore the user ${name}: ${messageOf(error)}`, { object: name })
     })
   }
   const actual = new Map(
-    (await usersOf(client))
+    (await dumpUsers(client))
       .trimEnd()
       .split('\n')
-      .map(rulesOf)
-      .map(({ name, rules }) => [name, loginOf(rules)]),
+      .map(parseUserLine)
+      .map(({ name, rules }) => [name, getLoginRules(rules)]),
   )
-  const wrong = users.filter(({ name, rules }) => actual.get(name) !== loginOf(rules)).map(({ name }) => name)
+  const wrong = users.filter(({ name, rules }) => actual.get(name) !== getLoginRules(rules)).map(({ name }) => name)
   if (wrong.length > 0)
     throw new HoldfastError(
       'VERIFY_FAILED',
@@ -38,14 +38,14 @@ export async function setUsers(client: Client, text: string): Promise<string[]> 
 }
 
 /** The rules that decide whether a user can log in. Server versions print the permission rules differently. */
-const loginOf = (rules: readonly string[]): string =>
+const getLoginRules = (rules: readonly string[]): string =>
   rules
     .filter((rule) => /^(on|off|nopass|#.*)$/.test(rule))
     .sort()
     .join(' ')
 
 /** Parses `user <name> <rule> …`. A rule may be a selector: several words in parentheses. */
-function rulesOf(line: string): { name: string; rules: string[] } {
+function parseUserLine(line: string): { name: string; rules: string[] } {
   const [, name, rest] = /^user (\S+) (.*)$/.exec(line) ?? []
   if (name === undefined || rest === undefined)
     throw new HoldfastError('INTEGRITY', 'the part acl is not a list of users', { object: ACL_PART })

@@ -1,12 +1,12 @@
 /** What the source says of itself around a save: where nobody wrote meanwhile, the RDB must hold just as much. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
-import { type Client, infoOf, type Keyspace, keyspaceOf, settingOf } from './connect.ts'
-import { entryOf, graphsIn } from './facts.ts'
+import { type RedisClient, readInfo, type Keyspace, readKeyspace, readSetting } from './connect.ts'
+import { graphInventoryKey, listGraphs } from './facts.ts'
 import { countGraph } from './graph-read.ts'
 
 /** Server counters, read before and after a save to detect concurrent writes. */
-export interface Glance {
+export interface ServerCounters {
   runId: string
   /** Number of writes since the last save. */
   changes: number
@@ -17,9 +17,9 @@ export interface Glance {
   databases: number
 }
 
-export async function glance(client: Client): Promise<Glance> {
-  const info = await infoOf(client, 'server', 'persistence', 'stats')
-  const keyspace = await keyspaceOf(client)
+export async function readCounters(client: RedisClient): Promise<ServerCounters> {
+  const info = await readInfo(client, 'server', 'persistence', 'stats')
+  const keyspace = await readKeyspace(client)
   const highest = Math.max(-1, ...Object.keys(keyspace).map(Number))
   return {
     runId: info['run_id'] ?? '',
@@ -27,12 +27,12 @@ export async function glance(client: Client): Promise<Glance> {
     saves: Number(info['rdb_saves']),
     gone: Number(info['expired_keys']) + Number(info['evicted_keys']),
     keyspace,
-    databases: Number((await settingOf(client, 'databases')) ?? Math.max(16, highest + 1)),
+    databases: Number((await readSetting(client, 'databases')) ?? Math.max(16, highest + 1)),
   }
 }
 
 /** Returns true if the data certainly did not change between the two readings. */
-function atRest(before: Glance, after: Glance): boolean {
+function isUnchanged(before: ServerCounters, after: ServerCounters): boolean {
   if (before.runId !== after.runId || before.gone !== after.gone) return false
   return after.saves === before.saves ? after.changes === before.changes : after.saves === before.saves + 1 && after.changes === 0
 }
@@ -41,13 +41,13 @@ function atRest(before: Glance, after: Glance): boolean {
  * Compares the RDB's key, node and edge counts with the live server. Skipped if the data changed during the backup.
  * @throws INTEGRITY if the counts differ.
  */
-export async function requireSame(
-  live: Client,
-  { before, after, inventory }: { before: Glance; after: Glance; inventory: Inventory },
+export async function requireRdbMatchesServer(
+  live: RedisClient,
+  { before, after, inventory }: { before: ServerCounters; after: ServerCounters; inventory: Inventory },
 ): Promise<void> {
-  if (!atRest(before, after)) return
+  if (!isUnchanged(before, after)) return
   const wrong: string[] = []
-  const graphs = graphsIn(inventory)
+  const graphs = listGraphs(inventory)
   for (const db of new Set([...Object.keys(before.keyspace), ...Object.keys(after.keyspace)])) {
     // Skip databases with graphs, because the module writes its query telemetry key at arbitrary times.
     if (graphs.some((graph) => String(graph.db) === db)) continue
@@ -55,7 +55,7 @@ export async function requireSame(
     const held = Number(inventory[`db ${db}`]?.['keys'] ?? 0)
     if (has !== held) wrong.push(`db ${db} has ${has} keys, but the RDB file has ${held}`)
   }
-  wrong.push(...(await graphsThatDiffer(live, after, inventory)))
+  wrong.push(...(await findGraphMismatches(live, after, inventory)))
   if (wrong.length === 0) return
   throw new HoldfastError('INTEGRITY', `the RDB file differs from the data of the server: ${wrong.join('; ')}`, {
     next: 'check the log of the server, then back up again: nothing wrote to it meanwhile',
@@ -63,15 +63,15 @@ export async function requireSame(
   })
 }
 
-async function graphsThatDiffer(live: Client, after: Glance, inventory: Inventory): Promise<string[]> {
+async function findGraphMismatches(live: RedisClient, after: ServerCounters, inventory: Inventory): Promise<string[]> {
   const wrong: string[] = []
-  for (const graph of graphsIn(inventory)) {
-    const entry = entryOf(graph)
+  for (const graph of listGraphs(inventory)) {
+    const entry = graphInventoryKey(graph)
     const { nodes, edges } = await countGraph(live, graph)
     const held = inventory[entry]
     if (nodes !== held?.['nodes'] || edges !== held?.['edges'])
       wrong.push(`${entry} has ${nodes} nodes and ${edges} edges and the RDB ${held?.['nodes']} and ${held?.['edges']}`)
   }
   // Ignore differences if the data changed while the graphs were counted.
-  return atRest(after, await glance(live)) ? wrong : []
+  return isUnchanged(after, await readCounters(live)) ? wrong : []
 }

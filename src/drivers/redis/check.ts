@@ -29,31 +29,31 @@ export async function checkRdb(program: string, file: string, signal?: AbortSign
       object: program,
       next: 'set programs.checkRdb to the redis-check-rdb of the version that the server has',
     })
-  if (exitCode !== 0 || !/RDB looks OK/.test(stdout)) throw damaged(file, lastWords(stdout))
+  if (exitCode !== 0 || !/RDB looks OK/.test(stdout)) throw damagedRdbError(file, extractErrorLines(stdout))
   const { size } = await stat(file)
   const end = Number(/\[offset (\d+)\] (?:Checksum OK|\\o\/ RDB looks OK)/.exec(stdout)?.[1])
-  if (end !== size) throw damaged(file, `the data ends at ${end} and the file at ${size}`)
+  if (end !== size) throw damagedRdbError(file, `the data ends at ${end} and the file at ${size}`)
   return {
-    at: new Date(Number(field(stdout, 'ctime')) * 1000),
+    at: new Date(Number(readAuxField(stdout, 'ctime')) * 1000),
     bytes: size,
     keys: Number(/\[info\] (\d+) keys read/.exec(stdout)?.[1]),
     expires: Number(/\[info\] (\d+) expires/.exec(stdout)?.[1]),
-    version: field(stdout, 'redis-ver') || field(stdout, 'valkey-ver'),
-    usedMemory: Number(field(stdout, 'used-mem')),
+    version: readAuxField(stdout, 'redis-ver') || readAuxField(stdout, 'valkey-ver'),
+    usedMemory: Number(readAuxField(stdout, 'used-mem')),
     checksum: /Checksum OK/.test(stdout) ? 'crc64' : 'off',
   }
 }
 
-const field = (text: string, name: string): string => new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
+const readAuxField = (text: string, name: string): string => new RegExp(`AUX FIELD ${name} = '([^']*)'`).exec(text)?.[1] ?? ''
 
-const lastWords = (text: string): string =>
+const extractErrorLines = (text: string): string =>
   text
     .split('\n')
     .filter((line) => /ERROR|offset|additional/.test(line))
     .slice(-4)
     .join(' ')
 
-function damaged(file: string, why: string): HoldfastError {
+function damagedRdbError(file: string, why: string): HoldfastError {
   return new HoldfastError('INTEGRITY', `the RDB file ${file} is damaged: ${why}`, {
     object: file,
     next: 'check the disk and the log of the server, then back up again',

@@ -1,19 +1,19 @@
 /** Configuration schema for Redis sources, including FalkorDB, which is Redis with a graph module. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { secret } from '../../config/schema/values.ts'
 
 const db = z.number().int().nonnegative().default(0).describe('number of the database')
 
-const assertion = z.union([
+const userCheckSchema = z.union([
   z.strictObject({
-    name: assertionName,
+    name: checkNameSchema,
     db,
     command: z.array(z.string()).min(1).describe('command on the restored server that only reads, like ["LLEN", "jobs"]'),
     equals: z.string().describe('expected answer; a list as JSON'),
   }),
   z.strictObject({
-    name: assertionName,
+    name: checkNameSchema,
     db,
     graph: z.string().describe('name of a graph'),
     cypher: z.string().describe('query that returns true if all is well'),
@@ -22,9 +22,9 @@ const assertion = z.union([
 
 const shape = z.strictObject({
   driver: z.literal('redis'),
-  ...everySource,
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(assertion),
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(userCheckSchema),
   url: secret.describe('redis://host:port, or rediss:// for TLS'),
   username: secret.optional().describe('ACL user; a secret reference'),
   password: secret.optional().describe('a secret reference'),

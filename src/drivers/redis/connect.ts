@@ -5,10 +5,10 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
 import type { RedisSourceConfig } from './config.ts'
 
-export type Client = Redis
+export type RedisClient = Redis
 
 /** A server's address and credentials. It is resolved for each use, because it holds the password. */
-export interface Server {
+export interface RedisEndpoint {
   host: string
   port: number
   username?: string
@@ -16,7 +16,7 @@ export interface Server {
   tls?: { caFile?: string | undefined; certFile?: string | undefined; keyFile?: string | undefined }
 }
 
-export async function serverOf(config: RedisSourceConfig, secret: (reference: string) => Promise<string>): Promise<Server> {
+export async function resolveEndpoint(config: RedisSourceConfig, secret: (reference: string) => Promise<string>): Promise<RedisEndpoint> {
   const url = parseUrl(await secret(config.url))
   const username = config.username ? await secret(config.username) : decodeURIComponent(url.username)
   const password = config.password ? await secret(config.password) : decodeURIComponent(url.password)
@@ -38,20 +38,24 @@ function parseUrl(text: string): URL {
   })
 }
 
-export const placeOf = ({ host, port }: Server): string => `${host}:${port}`
+export const formatAddress = ({ host, port }: RedisEndpoint): string => `${host}:${port}`
 
 /** Runs `use` with a new connection and always closes it afterwards. */
-export async function withServer<T>(server: Server, use: (client: Client) => Promise<T>, options: RedisOptions = {}): Promise<T> {
+export async function withServer<T>(
+  server: RedisEndpoint,
+  use: (client: RedisClient) => Promise<T>,
+  options: RedisOptions = {},
+): Promise<T> {
   const { tls, ...rest } = server
-  return withClient({ ...options, ...rest, ...(tls && { tls: await tlsOf(server) }) }, placeOf(server), use)
+  return withClient({ ...options, ...rest, ...(tls && { tls: await loadTlsOptions(server) }) }, formatAddress(server), use)
 }
 
 /** Like `withServer`, over a Unix socket. */
-export async function withSocket<T>(path: string, password: string | undefined, use: (client: Client) => Promise<T>): Promise<T> {
+export async function withSocket<T>(path: string, password: string | undefined, use: (client: RedisClient) => Promise<T>): Promise<T> {
   return withClient({ path, ...(password !== undefined && { password }) }, path, use)
 }
 
-async function withClient<T>(options: RedisOptions, place: string, use: (client: Client) => Promise<T>): Promise<T> {
+async function withClient<T>(options: RedisOptions, address: string, use: (client: RedisClient) => Promise<T>): Promise<T> {
   const client = new Redis({
     ...options,
     // Return numbers as strings, to preserve 64-bit integers.
@@ -66,14 +70,14 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
   client.on('error', (error: unknown) => {
     lost ??= error
   })
-  const unwatch = watchClient(client, place)
+  const unwatch = watchClient(client, address)
   try {
     await client.connect()
     // Test the connection, but tolerate MISCONF: a server that refuses writes can still be backed up.
-    await writeRefusal(client)
+    await getWriteRefusal(client)
     return await use(client)
   } catch (error) {
-    throw explained(place, error, lost)
+    throw toRedisError(address, error, lost)
   } finally {
     unwatch?.()
     client.disconnect()
@@ -84,11 +88,11 @@ async function withClient<T>(options: RedisOptions, place: string, use: (client:
  * Reports every reply as progress to the watchdog. This includes polls, which continue only while Redis reports that it is saving or
  * loading.
  */
-function watchClient(client: Client, place: string): (() => void) | undefined {
+function watchClient(client: RedisClient, address: string): (() => void) | undefined {
   const watchdog = currentWatchdog()
   let bytesRead = 0
   return watchdog?.watch({
-    label: `Redis at ${place}`,
+    label: `Redis at ${address}`,
     isWorking() {
       const before = bytesRead
       bytesRead = client.stream.bytesRead
@@ -101,15 +105,15 @@ function watchClient(client: Client, place: string): (() => void) | undefined {
 const PROBE_MS = 15_000
 
 /** Counts a running save as progress of `request`, because a replica receives nothing until the RDB is written. */
-export function watchSave<T>(server: Server, request: Promise<T>): Promise<T> {
-  const isSaving = async (client: Client) => {
-    const info = await infoOf(client, 'persistence')
+export function watchSave<T>(server: RedisEndpoint, request: Promise<T>): Promise<T> {
+  const isSaving = async (client: RedisClient) => {
+    const info = await readInfo(client, 'persistence')
     return info['rdb_bgsave_in_progress'] === '1' || info['aof_rewrite_in_progress'] === '1'
   }
   return watchRequest({ isWorking: () => withServer(server, isSaving, { commandTimeout: PROBE_MS }) }, request)
 }
 
-async function tlsOf({ host, tls = {} }: Server): Promise<NonNullable<RedisOptions['tls']>> {
+async function loadTlsOptions({ host, tls = {} }: RedisEndpoint): Promise<NonNullable<RedisOptions['tls']>> {
   const file = async (path: string | undefined) => (path ? await readFile(path) : undefined)
   const [ca, cert, key] = await Promise.all([file(tls.caFile), file(tls.certFile), file(tls.keyFile)])
   const named = /^[\d.]+$|:/.test(host) ? {} : { servername: host }
@@ -120,7 +124,7 @@ async function tlsOf({ host, tls = {} }: Server): Promise<NonNullable<RedisOptio
  * The server's MISCONF reply if it refuses writes because it cannot persist its data, or undefined if it does not.
  * PING gets the same reply as a write, so nothing has to be written to find out.
  */
-export async function writeRefusal(client: Client): Promise<string | undefined> {
+export async function getWriteRefusal(client: RedisClient): Promise<string | undefined> {
   try {
     await client.ping()
     return undefined
@@ -131,59 +135,63 @@ export async function writeRefusal(client: Client): Promise<string | undefined> 
 }
 
 /** Describes a MISCONF `reply`: why the server refuses writes and how to fix it. */
-export function describeRefusal(place: string, reply: string): string {
+export function describeRefusal(address: string, reply: string): string {
   return /AOF/.test(reply)
-    ? `${place} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
-    : `${place} now refuses all writes, because it could not save its data to disk. To end that, repair the cause that its log names and run BGSAVE, or at once with: CONFIG SET stop-writes-on-bgsave-error no`
+    ? `${address} now refuses all writes, because it cannot write its append-only file. To end that, free space on its disk or repair it`
+    : `${address} now refuses all writes, because it could not save its data to disk. To end that, repair the cause that its log names and run BGSAVE, or at once with: CONFIG SET stop-writes-on-bgsave-error no`
 }
 
 /** Not retryable: the server's disk needs an operator. */
-export function refusalError(place: string, reply: string, cause?: unknown): HoldfastError {
-  return new HoldfastError('SOURCE_UNFIT', describeRefusal(place, reply), {
-    object: place,
+export function refusalError(address: string, reply: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('SOURCE_UNFIT', describeRefusal(address, reply), {
+    object: address,
     cause,
     next: 'read the log of the server: its disk may be full or read-only, or it has too little memory to fork. A backup needs no disk on the server with fetch: replication and repl-diskless-sync yes',
   })
 }
 
 const MISCONF = /^MISCONF/
-const REFUSED = /^(WRONGPASS|NOAUTH|ERR invalid password|ERR AUTH|ERR Client sent AUTH)/
-const GONE =
+const AUTH_ERROR = /^(WRONGPASS|NOAUTH|ERR invalid password|ERR AUTH|ERR Client sent AUTH)/
+const CONNECTION_ERROR =
   /Connection is closed|ECONN|ENOENT|EPIPE|ETIMEDOUT|ENOTFOUND|EAI_AGAIN|EHOSTUNREACH|ENETUNREACH|max retries|certificate|SSL|TLS|^LOADING|^MASTERDOWN/i
 
 /**
  * Converts a client error to a `HoldfastError`. After a rejected connection the client reports only "Connection is closed", so the first
  * connection error (`lost`) is used instead.
  */
-function explained(place: string, error: unknown, lost: unknown): unknown {
+function toRedisError(address: string, error: unknown, lost: unknown): unknown {
   if (error instanceof HoldfastError) return error
   const cause = /Connection is closed|max retries/i.test(messageOf(error)) && lost !== undefined ? lost : error
   const message = messageOf(cause)
-  if (REFUSED.test(message))
-    return new HoldfastError('SOURCE_UNREACHABLE', `${place} rejects the user or the password: ${message}`, {
-      object: place,
+  if (AUTH_ERROR.test(message))
+    return new HoldfastError('SOURCE_UNREACHABLE', `${address} rejects the user or the password: ${message}`, {
+      object: address,
       cause,
       retryable: false,
       next: 'check username and password of the source',
     })
-  if (MISCONF.test(message)) return refusalError(place, message, cause)
+  if (MISCONF.test(message)) return refusalError(address, message, cause)
   if (/^NOPERM/.test(message))
-    return new HoldfastError('SOURCE_UNFIT', `${place}: ${message}`, {
-      object: place,
+    return new HoldfastError('SOURCE_UNFIT', `${address}: ${message}`, {
+      object: address,
       cause,
       next: 'allow the command to the user of the source: ACL SETUSER <user> +<command>; src/drivers/redis/README.md lists all that it needs',
     })
-  if (GONE.test(message) || GONE.test(String((cause as { code?: string }).code ?? '')))
-    return new HoldfastError('SOURCE_UNREACHABLE', `Cannot connect to ${place}: ${message || String((cause as { code?: string }).code)}`, {
-      object: place,
-      cause,
-      next: 'check that the server runs, and that this worker can reach it',
-    })
+  if (CONNECTION_ERROR.test(message) || CONNECTION_ERROR.test(String((cause as { code?: string }).code ?? '')))
+    return new HoldfastError(
+      'SOURCE_UNREACHABLE',
+      `Cannot connect to ${address}: ${message || String((cause as { code?: string }).code)}`,
+      {
+        object: address,
+        cause,
+        next: 'check that the server runs, and that this worker can reach it',
+      },
+    )
   return error
 }
 
 /** Returns the fields of the given `INFO` sections by name. */
-export async function infoOf(client: Client, ...sections: string[]): Promise<Record<string, string>> {
+export async function readInfo(client: RedisClient, ...sections: string[]): Promise<Record<string, string>> {
   // Request one section per call, because older servers accept only one.
   const texts = await Promise.all(sections.map((section) => client.info(section)))
   const lines = texts.join('\r\n').split(/\r?\n/)
@@ -193,7 +201,7 @@ export async function infoOf(client: Client, ...sections: string[]): Promise<Rec
 }
 
 /** Returns a configuration value, or undefined if it does not exist or `CONFIG GET` is not allowed. */
-export async function settingOf(client: Client, name: string): Promise<string | undefined> {
+export async function readSetting(client: RedisClient, name: string): Promise<string | undefined> {
   const reply = await client.config('GET', name).catch((error: unknown) => {
     if (/^(NOPERM|ERR unknown command)/.test(messageOf(error))) return []
     throw error
@@ -206,8 +214,8 @@ export interface Keyspace {
   [db: string]: { keys: number; expires: number }
 }
 
-export async function keyspaceOf(client: Client): Promise<Keyspace> {
-  const info = await infoOf(client, 'keyspace')
+export async function readKeyspace(client: RedisClient): Promise<Keyspace> {
+  const info = await readInfo(client, 'keyspace')
   const counted = Object.entries(info).map(([name, text]) => {
     const field = (key: string) => Number(new RegExp(`(?:^|,)${key}=(\\d+)`).exec(text)?.[1])
     return [name.replace(/^db/, ''), { keys: field('keys'), expires: field('expires') }] as const
@@ -216,7 +224,7 @@ export async function keyspaceOf(client: Client): Promise<Keyspace> {
 }
 
 /** Returns the connection arguments for `redis-cli`. The password is passed in the environment. */
-export function cliOf({ host, port, username, password, tls }: Server): { args: string[]; env: Record<string, string> } {
+export function buildCliOptions({ host, port, username, password, tls }: RedisEndpoint): { args: string[]; env: Record<string, string> } {
   const option = (name: string, value: string | undefined) => (value ? [name, value] : [])
   const secure = tls ? ['--tls', ...option('--cacert', tls.caFile), ...option('--cert', tls.certFile), ...option('--key', tls.keyFile)] : []
   return {

@@ -1,6 +1,6 @@
 /** The inventory of a point, as names and comparisons. */
 import { blake3 } from '@napi-rs/blake-hash'
-import type { Assertion, Inventory } from '../../core/records.ts'
+import type { VerificationCheck, Inventory } from '../../core/records.ts'
 
 export interface GraphName {
   db: number
@@ -8,10 +8,10 @@ export interface GraphName {
 }
 
 /** Returns a graph's key in the inventory. */
-export const entryOf = ({ db, name }: GraphName): string => (db === 0 ? `graph ${name}` : `graph ${name} of db ${db}`)
+export const graphInventoryKey = ({ db, name }: GraphName): string => (db === 0 ? `graph ${name}` : `graph ${name} of db ${db}`)
 
 /** Lists the graphs in an inventory. */
-export function graphsIn(inventory: Inventory = {}): GraphName[] {
+export function listGraphs(inventory: Inventory = {}): GraphName[] {
   return Object.entries(inventory)
     .filter(([entry]) => entry.startsWith('graph '))
     .map(([entry, { db }]) => ({
@@ -20,21 +20,21 @@ export function graphsIn(inventory: Inventory = {}): GraphName[] {
     }))
 }
 
-export const digestOf = (lines: readonly string[]): string => blake3(lines.join('\n')).toString('hex')
+export const digestLines = (lines: readonly string[]): string => blake3(lines.join('\n')).toString('hex')
 
 /** Compares two inventories and returns one check per entry. Digests are compared only if both inventories have them. */
-export function compareInventories(expected: Inventory, actual: Inventory): Assertion[] {
+export function compareInventories(expected: Inventory, actual: Inventory): VerificationCheck[] {
   const names = [...new Set([...Object.keys(expected), ...Object.keys(actual)])].sort()
   return names.map((name) => {
     const [left, right] = [expected[name], actual[name]]
     const fields = [...new Set([...Object.keys(left ?? {}), ...Object.keys(right ?? {})])].filter(
-      (field) => !SHALLOW.includes(field) || (left?.[field] !== undefined && right?.[field] !== undefined),
+      (field) => !DIGEST_FIELDS.includes(field) || (left?.[field] !== undefined && right?.[field] !== undefined),
     )
-    const words = (facts: Inventory[string] | undefined): string =>
+    const describe = (facts: Inventory[string] | undefined): string =>
       facts ? fields.map((field) => `${field} ${facts[field] ?? 0}`).join(', ') || 'there' : 'nothing'
-    return { name, ok: words(left) === words(right), expected: words(left), actual: words(right) }
+    return { name, ok: describe(left) === describe(right), expected: describe(left), actual: describe(right) }
   })
 }
 
 /** Fields that exist only in inventories built at depth `digests`. */
-const SHALLOW: readonly string[] = ['digest']
+const DIGEST_FIELDS: readonly string[] = ['digest']

@@ -7,18 +7,28 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { type Client, cliOf, infoOf, placeOf, refusalError, type Server, watchSave, withServer, writeRefusal } from './connect.ts'
+import {
+  type RedisClient,
+  buildCliOptions,
+  readInfo,
+  formatAddress,
+  refusalError,
+  type RedisEndpoint,
+  watchSave,
+  withServer,
+  getWriteRefusal,
+} from './connect.ts'
 
 /** Downloads the RDB with `redis-cli --rdb`. It writes to a file, because in a pipe 40 bytes of protocol data follow the RDB. */
 export async function fetchByReplication(
   config: Pick<RedisSourceConfig, 'programs'>,
-  server: Server,
+  server: RedisEndpoint,
   file: string,
   { signal, onProgress }: DriverContext,
 ): Promise<void> {
   onProgress({ phase: 'fetch' })
-  const { args, env } = cliOf(server)
-  const telling = setInterval(() => {
+  const { args, env } = buildCliOptions(server)
+  const progressTimer = setInterval(() => {
     void stat(file).then(
       ({ size }) => onProgress({ phase: 'fetch', bytes: size }),
       () => {},
@@ -32,9 +42,9 @@ export async function fetchByReplication(
     if (!/Transfer finished with success/.test(stderr))
       throw new HoldfastError(
         'PROCESS_FAILED',
-        `Cannot read the data of ${placeOf(server)}: the RDB stream broke off: ${stderr.trim().slice(-500)}`,
+        `Cannot read the data of ${formatAddress(server)}: the RDB stream broke off: ${stderr.trim().slice(-500)}`,
         {
-          object: placeOf(server),
+          object: formatAddress(server),
           next: 'read the log of the server; if it is Valkey 9 with hashes whose fields expire, set fetch: folder',
         },
       )
@@ -42,46 +52,46 @@ export async function fetchByReplication(
     // With repl-diskless-sync no, the server answers SYNC by saving to its disk.
     throw signal.aborted ? error : await explainFailedSave(server, error)
   } finally {
-    clearInterval(telling)
+    clearInterval(progressTimer)
   }
 }
 
 /** Returns the error to report for a failed transfer. If the server now refuses writes, that takes precedence over `error`. */
-export async function explainFailedSave(server: Server, error: unknown): Promise<unknown> {
-  const reply = await withServer(server, writeRefusal).catch(() => undefined)
-  return reply === undefined ? error : refusalError(placeOf(server), reply, error)
+export async function explainFailedSave(server: RedisEndpoint, error: unknown): Promise<unknown> {
+  const reply = await withServer(server, getWriteRefusal).catch(() => undefined)
+  return reply === undefined ? error : refusalError(formatAddress(server), reply, error)
 }
 
-const LONGEST_SAVE_MS = 6 * 3_600_000
+const SAVE_TIMEOUT_MS = 6 * 3_600_000
 
 /** Triggers `BGSAVE` and waits until it succeeds. A save that is already running may lack recent writes, so it must finish first. */
-export async function saveAndWait(client: Client, place: string, { signal, onProgress }: DriverContext): Promise<void> {
+export async function saveAndWait(client: RedisClient, address: string, { signal, onProgress }: DriverContext): Promise<void> {
   const wait = (what: string, check: () => Promise<boolean>) =>
-    until(check, { timeoutMs: LONGEST_SAVE_MS, everyMs: 100, what: `${what} on ${place}`, signal })
-  const state = () => infoOf(client, 'persistence')
+    until(check, { timeoutMs: SAVE_TIMEOUT_MS, everyMs: 100, what: `${what} on ${address}`, signal })
+  const state = () => readInfo(client, 'persistence')
   let saves = 0
-  let asked = 0
+  let requestedAt = 0
   await wait('a save to begin', async () => {
     onProgress({ phase: 'save' })
     saves = Number((await state())['rdb_saves'])
-    asked = Number((await client.time())[0])
-    return begin(client)
+    requestedAt = Number((await client.time())[0])
+    return tryStartSave(client)
   })
   await wait('the save to end', async () => {
     onProgress({ phase: 'save' })
     const now = await state()
     // `rdb_saves` increases when a save begins, not when it is scheduled. Save times have a resolution of one second.
     if (now['rdb_bgsave_in_progress'] !== '0' || Number(now['rdb_saves']) <= saves) return false
-    if (now['rdb_last_bgsave_status'] === 'ok' && Number(now['rdb_last_save_time']) >= asked) return true
-    throw new HoldfastError('PROCESS_FAILED', `${place} could not save its data`, {
-      object: place,
+    if (now['rdb_last_bgsave_status'] === 'ok' && Number(now['rdb_last_save_time']) >= requestedAt) return true
+    throw new HoldfastError('PROCESS_FAILED', `${address} could not save its data`, {
+      object: address,
       next: 'read the log of the server; its disk may be full, or it has too little memory to fork',
     })
   })
 }
 
 /** Requests a save. Returns false if another save is running. During an AOF rewrite, the save is scheduled to follow it. */
-async function begin(client: Client): Promise<boolean> {
+async function tryStartSave(client: RedisClient): Promise<boolean> {
   try {
     await client.bgsave('SCHEDULE')
     return true
@@ -92,23 +102,23 @@ async function begin(client: Client): Promise<boolean> {
 }
 
 /** Hard-links or copies the saved file to `into`, so that a later save does not replace it. */
-export async function keepSaved(
+export async function retainSavedFile(
   { dataDir = '', dbfilename }: RedisSourceConfig,
   { into, savedAfter }: { into: string; savedAfter: number },
 ): Promise<void> {
   const saved = join(dataDir, dbfilename)
   const found = await stat(saved).catch((error: unknown) => {
-    throw unfit(saved, messageOf(error))
+    throw wrongFileError(saved, messageOf(error))
   })
   // The modification time comes from this host's clock. Allow one second for coarse timestamps.
-  if (found.mtimeMs < savedAfter - 1_000) throw unfit(saved, `it was not written by the save, but at ${found.mtime.toISOString()}`)
+  if (found.mtimeMs < savedAfter - 1_000) throw wrongFileError(saved, `it was not written by the save, but at ${found.mtime.toISOString()}`)
   const partial = `${into}.partial`
   await rm(partial, { force: true })
   await link(saved, partial).catch(() => copyLargeFile(saved, partial))
   await rename(partial, into)
 }
 
-function unfit(file: string, why: string): HoldfastError {
+function wrongFileError(file: string, why: string): HoldfastError {
   return new HoldfastError('SOURCE_UNFIT', `${file} is not the file that the server saved: ${why}`, {
     object: file,
     next: 'correct dataDir and dbfilename of the source; the server shows its own with CONFIG GET dir and CONFIG GET dbfilename',

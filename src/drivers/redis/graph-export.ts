@@ -4,40 +4,50 @@
  * The export has one command per line. It is independent of the server version and can be loaded with `redis-cli < file`.
  */
 import { blake3 } from '@napi-rs/blake-hash'
-import type { Client } from './connect.ts'
-import { named, quoted } from './graph-cypher.ts'
-import { constraintsOf, type GraphConstraint, type GraphEdge, type GraphIndex, type GraphNode, indexesOf, readGraph } from './graph-read.ts'
-import { digestOf, type GraphName } from './facts.ts'
+import type { RedisClient } from './connect.ts'
+import { quoteName, quoteString } from './graph-cypher.ts'
+import {
+  listConstraints,
+  type GraphConstraint,
+  type GraphEdge,
+  type GraphIndex,
+  type GraphNode,
+  listIndexes,
+  readGraph,
+} from './graph-read.ts'
+import { digestLines, type GraphName } from './facts.ts'
 
 /** Temporary label and property that hold each node's original ID during an import, so that edges can find their endpoints. */
 export const HELPER = { label: '_Holdfast', key: '_holdfast' }
 
-const HELPER_NODE = `(n:${named(HELPER.label)})`
+const HELPER_NODE = `(n:${quoteName(HELPER.label)})`
 
 /** Maximum entities and approximate characters per command. A very large command would block the server for a long time. */
 const BATCH = { entities: 1_000, characters: 100_000 }
 
 /** Nodes per command that removes the temporary label. The removal time grows quadratically with this number. */
-const CLEARED = 250
+const LABEL_REMOVAL_BATCH = 250
 
-export async function* exportGraph(client: Client, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
+export async function* exportGraph(client: RedisClient, graph: GraphName, signal?: AbortSignal): AsyncGenerator<string> {
   const query = (cypher: string) => commandLine(['GRAPH.QUERY', graph.name, cypher])
-  yield query(`CREATE INDEX FOR ${HELPER_NODE} ON (n.${named(HELPER.key)})`)
+  yield query(`CREATE INDEX FOR ${HELPER_NODE} ON (n.${quoteName(HELPER.key)})`)
   let nodes = 0
   for await (const piece of readGraph(client, graph, signal)) {
     if ('nodes' in piece) {
       nodes += piece.nodes.length
-      for (const cypher of grouped(piece.nodes, ({ labels }) => labels.map(named).join(':'), createNodes)) yield query(cypher)
-    } else for (const cypher of grouped(piece.edges, ({ type }) => named(type), createEdges)) yield query(cypher)
+      for (const cypher of batchByGroup(piece.nodes, ({ labels }) => labels.map(quoteName).join(':'), createNodes)) yield query(cypher)
+    } else for (const cypher of batchByGroup(piece.edges, ({ type }) => quoteName(type), createEdges)) yield query(cypher)
   }
-  yield query(`DROP INDEX FOR ${HELPER_NODE} ON (n.${named(HELPER.key)})`)
-  for (let cleared = 0; cleared < nodes; cleared += CLEARED)
-    yield query(`MATCH ${HELPER_NODE} WITH n LIMIT ${CLEARED} SET n.${named(HELPER.key)} = NULL REMOVE n:${named(HELPER.label)}`)
-  for (const index of await indexesOf(client, graph)) yield query(indexQuery(index))
-  for (const constraint of await constraintsOf(client, graph)) yield commandLine(constraintCommand(graph.name, constraint))
+  yield query(`DROP INDEX FOR ${HELPER_NODE} ON (n.${quoteName(HELPER.key)})`)
+  for (let cleared = 0; cleared < nodes; cleared += LABEL_REMOVAL_BATCH)
+    yield query(
+      `MATCH ${HELPER_NODE} WITH n LIMIT ${LABEL_REMOVAL_BATCH} SET n.${quoteName(HELPER.key)} = NULL REMOVE n:${quoteName(HELPER.label)}`,
+    )
+  for (const index of await listIndexes(client, graph)) yield query(indexQuery(index))
+  for (const constraint of await listConstraints(client, graph)) yield commandLine(constraintCommand(graph.name, constraint))
 }
 
-function* grouped<T extends GraphNode | GraphEdge>(
+function* batchByGroup<T extends GraphNode | GraphEdge>(
   entities: T[],
   groupOf: (one: T) => string,
   create: (group: string, rows: string[]) => string,
@@ -47,7 +57,7 @@ function* grouped<T extends GraphNode | GraphEdge>(
     const group = groupOf(entity)
     const rows = groups.get(group) ?? []
     groups.set(group, rows)
-    rows.push(rowOf(entity))
+    rows.push(formatRow(entity))
   }
   for (const [group, rows] of groups) {
     while (rows.length > 0) yield create(group, nextBatch(rows))
@@ -64,31 +74,32 @@ function nextBatch(rows: string[]): string[] {
   return rows.splice(0, count)
 }
 
-const rowOf = (entity: GraphNode | GraphEdge): string =>
+const formatRow = (entity: GraphNode | GraphEdge): string =>
   'id' in entity ? `[${entity.id}, {${entity.properties}}]` : `[${entity.from}, ${entity.to}, {${entity.properties}}]`
 
 const createNodes = (labels: string, rows: string[]): string =>
-  `UNWIND [${rows.join(', ')}] AS r CREATE (n:${named(HELPER.label)}${labels && `:${labels}`}) SET n = r[1], n.${named(HELPER.key)} = r[0]`
+  `UNWIND [${rows.join(', ')}] AS r CREATE (n:${quoteName(HELPER.label)}${labels && `:${labels}`}) SET n = r[1], n.${quoteName(HELPER.key)} = r[0]`
 
-const end = (variable: string, index: number): string => `(${variable}:${named(HELPER.label)} {${named(HELPER.key)}: r[${index}]})`
+const matchEndpoint = (variable: string, index: number): string =>
+  `(${variable}:${quoteName(HELPER.label)} {${quoteName(HELPER.key)}: r[${index}]})`
 
 const createEdges = (type: string, rows: string[]): string =>
-  `UNWIND [${rows.join(', ')}] AS r MATCH ${end('a', 0)}, ${end('b', 1)} CREATE (a)-[e:${type}]->(b) SET e = r[2]`
+  `UNWIND [${rows.join(', ')}] AS r MATCH ${matchEndpoint('a', 0)}, ${matchEndpoint('b', 1)} CREATE (a)-[e:${type}]->(b) SET e = r[2]`
 
 function indexQuery({ label, property, type, edge, language, stopwords, options, weight }: GraphIndex): string {
-  const pattern = edge ? `()-[x:${named(label)}]->()` : `(x:${named(label)})`
-  const on = `FOR ${pattern} ON (x.${named(property)})`
+  const pattern = edge ? `()-[x:${quoteName(label)}]->()` : `(x:${quoteName(label)})`
+  const on = `FOR ${pattern} ON (x.${quoteName(property)})`
   if (type === 'VECTOR') {
     const entries = Object.entries(options).map(
-      ([name, value]) => `${name}: ${/^[\d.]+$/.test(String(value)) ? value : quoted(String(value))}`,
+      ([name, value]) => `${name}: ${/^[\d.]+$/.test(String(value)) ? value : quoteString(String(value))}`,
     )
     return `CREATE VECTOR INDEX ${on} OPTIONS {${entries.join(', ')}}`
   }
   if (type !== 'FULLTEXT') return `CREATE INDEX ${on}`
   if (edge) return `CREATE FULLTEXT INDEX ${on}`
-  const of = [`label: ${quoted(label)}`, `language: ${quoted(language ?? 'english')}`]
-  if (stopwords.length > 0) of.push(`stopwords: [${stopwords.map(quoted).join(', ')}]`)
-  return `CALL db.idx.fulltext.createNodeIndex({${of.join(', ')}}, {field: ${quoted(property)}, weight: ${Number(weight).toFixed(6)}})`
+  const of = [`label: ${quoteString(label)}`, `language: ${quoteString(language ?? 'english')}`]
+  if (stopwords.length > 0) of.push(`stopwords: [${stopwords.map(quoteString).join(', ')}]`)
+  return `CALL db.idx.fulltext.createNodeIndex({${of.join(', ')}}, {field: ${quoteString(property)}, weight: ${Number(weight).toFixed(6)}})`
 }
 
 const constraintCommand = (graph: string, { type, label, properties, edge }: GraphConstraint): string[] => [
@@ -104,7 +115,7 @@ const constraintCommand = (graph: string, { type, label, properties, edge }: Gra
 ]
 
 /** Returns a digest of a graph's nodes, edges, indexes and constraints that is independent of their order and IDs. */
-export async function graphDigest(client: Client, graph: GraphName, signal?: AbortSignal): Promise<string> {
+export async function graphDigest(client: RedisClient, graph: GraphName, signal?: AbortSignal): Promise<string> {
   const nodes = new Map<number, string>()
   let sum = 0n
   const add = (text: string): Buffer => {
@@ -115,27 +126,29 @@ export async function graphDigest(client: Client, graph: GraphName, signal?: Abo
   for await (const piece of readGraph(client, graph, signal)) {
     if ('nodes' in piece)
       for (const { id, labels, properties } of piece.nodes)
-        nodes.set(id, add(`(${labels.map(named).join(':')} {${properties}})`).toString('latin1', 0, 8))
-    else for (const { type, from, to, properties } of piece.edges) add(`${nodes.get(from)}[${named(type)} {${properties}}]${nodes.get(to)}`)
+        nodes.set(id, add(`(${labels.map(quoteName).join(':')} {${properties}})`).toString('latin1', 0, 8))
+    else
+      for (const { type, from, to, properties } of piece.edges)
+        add(`${nodes.get(from)}[${quoteName(type)} {${properties}}]${nodes.get(to)}`)
   }
-  const constraints = (await constraintsOf(client, graph)).map((constraint) => constraintCommand('', constraint).join(' '))
-  const definitions = [...(await indexesOf(client, graph)).map(indexQuery), ...constraints].sort()
-  return digestOf([BigInt.asUintN(256, sum).toString(16), ...definitions])
+  const constraints = (await listConstraints(client, graph)).map((constraint) => constraintCommand('', constraint).join(' '))
+  const definitions = [...(await listIndexes(client, graph)).map(indexQuery), ...constraints].sort()
+  return digestLines([BigInt.asUintN(256, sum).toString(16), ...definitions])
 }
 
 /** Formats a command as a line for `redis-cli`, quoting arguments if necessary. */
-export const commandLine = (words: readonly string[]): string => `${words.map(lineWord).join(' ')}\n`
+export const commandLine = (words: readonly string[]): string => `${words.map(quoteArgument).join(' ')}\n`
 
-// biome-ignore lint/suspicious/noControlCharactersInRegex: these are what it is about
+// biome-ignore lint/suspicious/noControlCharactersInRegex: needed to escape control characters
 const CONTROL = /[\u0000-\u001f\u007f]/g
 
-function lineWord(word: string): string {
+function quoteArgument(word: string): string {
   if (/^[\w.-]+$/.test(word)) return word
   return `"${word.replace(/[\\"]/g, '\\$&').replace(CONTROL, (character) => `\\x${character.charCodeAt(0).toString(16).padStart(2, '0')}`)}"`
 }
 
 /** Splits a line from `commandLine` into its arguments. */
-export function wordsOf(line: string): string[] {
+export function parseCommandLine(line: string): string[] {
   return [...line.matchAll(/"((?:[^"\\]|\\.)*)"|(\S+)/g)].map(([, inner, bare]) =>
     bare !== undefined
       ? bare

@@ -3,13 +3,13 @@ import { createInterface } from 'node:readline'
 import type { Readable } from 'node:stream'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import type { Client } from './connect.ts'
-import { entryOf, type GraphName } from './facts.ts'
-import { wordsOf } from './graph-export.ts'
-import { rowsOf } from './graph-read.ts'
+import type { RedisClient } from './connect.ts'
+import { graphInventoryKey, type GraphName } from './facts.ts'
+import { parseCommandLine } from './graph-export.ts'
+import { queryRows } from './graph-read.ts'
 
 /** Runs an export's commands against the graph `into`. Reads the stream to its end, where its integrity is checked. */
-export async function importGraph(client: Client, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
+export async function importGraph(client: RedisClient, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
   await client.select(into.db)
   try {
     for await (const line of createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })) {
@@ -23,11 +23,11 @@ export async function importGraph(client: Client, into: GraphName, stream: Reada
   await awaitDefinitions(client, into, signal)
 }
 
-async function runLine(client: Client, into: GraphName, line: string): Promise<void> {
-  const [command = '', ...words] = wordsOf(line)
+async function runLine(client: RedisClient, into: GraphName, line: string): Promise<void> {
+  const [command = '', ...words] = parseCommandLine(line)
   words[command === 'GRAPH.CONSTRAINT' ? 1 : 0] = into.name
   await client.call(command, ...words).catch((error: unknown) => {
-    throw new HoldfastError('PROCESS_FAILED', `Cannot import into ${entryOf(into)}: ${messageOf(error)}`, {
+    throw new HoldfastError('PROCESS_FAILED', `Cannot import into ${graphInventoryKey(into)}: ${messageOf(error)}`, {
       object: into.name,
       cause: error,
       details: { command: line.slice(0, 300) },
@@ -35,19 +35,19 @@ async function runLine(client: Client, into: GraphName, line: string): Promise<v
   })
 }
 
-const LONGEST_MS = 3_600_000
+const DEFINITIONS_TIMEOUT_MS = 3_600_000
 
 /** Waits until all indexes and constraints are operational. The server builds them asynchronously. */
-async function awaitDefinitions(client: Client, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
+async function awaitDefinitions(client: RedisClient, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
   const states = async (what: string) =>
-    (await rowsOf(client, graph, `CALL db.${what}() YIELD status RETURN status`)).map(([cell]) => String(cell?.[1]))
+    (await queryRows(client, graph, `CALL db.${what}() YIELD status RETURN status`)).map(([cell]) => String(cell?.[1]))
   await until(
     async () => {
       const all = [...(await states('indexes')), ...(await states('constraints'))]
       if (all.includes('FAILED'))
-        throw new HoldfastError('VERIFY_FAILED', `a constraint of ${entryOf(graph)} is violated`, { object: graph.name })
+        throw new HoldfastError('VERIFY_FAILED', `a constraint of ${graphInventoryKey(graph)} is violated`, { object: graph.name })
       return all.every((state) => state === 'OPERATIONAL')
     },
-    { timeoutMs: LONGEST_MS, everyMs: 50, what: `the indexes and constraints of ${entryOf(graph)}`, signal },
+    { timeoutMs: DEFINITIONS_TIMEOUT_MS, everyMs: 50, what: `the indexes and constraints of ${graphInventoryKey(graph)}`, signal },
   )
 }

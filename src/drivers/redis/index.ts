@@ -1,18 +1,21 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
-import { requireOneMoment } from '../common/one-moment.ts'
-import type { DriverWiring, SourceDriver } from '../driver.ts'
-import { capture, removeSnapshot, snapshot } from './capture.ts'
+import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import { backupServer, removeSnapshot, createSnapshot } from './capture.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { createLive } from './live.ts'
+import { createInPlaceRestore } from './live.ts'
 import { preflight } from './preflight.ts'
 import { restoreScratch } from './restore.ts'
 import { destroyScratch } from './scratch.ts'
 import { verify } from './verify.ts'
-import { workOf } from './work.ts'
+import { createRedisContext } from './work.ts'
 
 /** Creates the driver for one Redis source. It connects only when an operation runs. */
-export async function createDriver(config: RedisSourceConfig, wiring: Pick<DriverWiring, 'source' | 'secret'>): Promise<SourceDriver> {
-  const work = workOf(config, wiring)
+export async function createDriver(
+  config: RedisSourceConfig,
+  wiring: Pick<DriverDependencies, 'source' | 'secret'>,
+): Promise<SourceDriver> {
+  const work = createRedisContext(config, wiring)
   return {
     kind: 'redis',
     capabilities: {
@@ -23,15 +26,15 @@ export async function createDriver(config: RedisSourceConfig, wiring: Pick<Drive
       choices: ['parts', 'into', 'mode'],
     },
     preflight: (context) => preflight(work, context),
-    snapshot: (context, request) => snapshot(work, context, request),
+    snapshot: (context, request) => createSnapshot(work, context, request),
     removeSnapshot: (_, id) => removeSnapshot(work, id),
-    capture: (context, request, sink) => capture(work, context, request, sink),
+    capture: (context, request, sink) => backupServer(work, context, request, sink),
     async restore(context, manifest, source, { to, ...options }) {
-      requireOneMoment('an RDB', manifest, to)
+      rejectPointInTimeTarget('an RDB', manifest, to)
       return restoreScratch(config, context, manifest, source, options)
     },
     verify: (context, manifest, target, options) => verify(config, context, manifest, target, options),
     destroy: ({ dir }) => destroyScratch(dir),
-    live: createLive(work),
+    live: createInPlaceRestore(work),
   }
 }

@@ -4,13 +4,13 @@ import { createServer } from 'node:net'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import type { DriverContext } from '../driver.ts'
-import { type Client, infoOf, settingOf } from './connect.ts'
+import { type RedisClient, readInfo, readSetting } from './connect.ts'
 import { withScratch } from './scratch.ts'
 
 /** Prefix of the replication passwords that a restore generates. It identifies a `masterauth` value left by a killed attempt. */
-export const OWN_PASSWORD = 'holdfast-'
+export const RESTORE_PASSWORD_PREFIX = 'holdfast-'
 
-export interface Line {
+export interface ReplicationLink {
   address: string
   port: number
   username?: string
@@ -18,20 +18,20 @@ export interface Line {
 }
 
 /** Chooses the scratch server's port and credentials. Reuses the live server's `masterauth` and `masteruser` if they are configured. */
-export async function lineFor(live: Client, address: string): Promise<Line> {
+export async function createReplicationLink(live: RedisClient, address: string): Promise<ReplicationLink> {
   const port = await freePort(address)
-  const password = await settingOf(live, 'masterauth')
-  if (!password || password.startsWith(OWN_PASSWORD))
-    return { address, port, password: `${OWN_PASSWORD}${randomBytes(24).toString('hex')}` }
-  const username = await settingOf(live, 'masteruser')
+  const password = await readSetting(live, 'masterauth')
+  if (!password || password.startsWith(RESTORE_PASSWORD_PREFIX))
+    return { address, port, password: `${RESTORE_PASSWORD_PREFIX}${randomBytes(24).toString('hex')}` }
+  const username = await readSetting(live, 'masteruser')
   return { address, port, password, ...(username && { username }) }
 }
 
 /** Returns a running scratch server's connection settings and replication state, including its unique replication ID. */
-export async function lineOf(dir: string): Promise<Line & { replid: string; offset: number; role: string }> {
+export async function readReplicationLink(dir: string): Promise<ReplicationLink & { replid: string; offset: number; role: string }> {
   return withScratch(dir, async (client) => {
-    const info = await infoOf(client, 'replication')
-    const setting = async (name: string) => (await settingOf(client, name)) ?? ''
+    const info = await readInfo(client, 'replication')
+    const setting = async (name: string) => (await readSetting(client, name)) ?? ''
     return {
       address: await setting('bind'),
       port: Number(await setting('port')),
@@ -47,7 +47,7 @@ export async function lineOf(dir: string): Promise<Line & { replid: string; offs
  * Returns the scratch server's final replication ID. The ID changes when the first replica connects, so this sends a throwaway `PSYNC`
  * before the live server connects.
  */
-export async function beginHistory(dir: string): Promise<string> {
+export async function establishReplicationId(dir: string): Promise<string> {
   return withScratch(dir, async (client) => {
     await client.call('REPLCONF', 'capa', 'eof')
     const [word, replid = ''] = String(await client.call('PSYNC', '?', '-1')).split(' ')
@@ -57,34 +57,34 @@ export async function beginHistory(dir: string): Promise<string> {
 }
 
 /** Makes the live server a replica of the scratch server. It refuses writes from then on. */
-export async function join(live: Client, { address, port, password }: Line): Promise<void> {
-  if (password.startsWith(OWN_PASSWORD)) await live.config('SET', 'masterauth', password)
+export async function startReplication(live: RedisClient, { address, port, password }: ReplicationLink): Promise<void> {
+  if (password.startsWith(RESTORE_PASSWORD_PREFIX)) await live.config('SET', 'masterauth', password)
   await live.call('REPLICAOF', address, String(port))
 }
 
 /** Promotes the live server, or points it to another master if one is given. Clears a generated `masterauth`. */
-export async function part(live: Client, ...where: [] | [string, string]): Promise<void> {
-  await live.call('REPLICAOF', ...(where.length > 0 ? where : ['NO', 'ONE']))
-  if ((await settingOf(live, 'masterauth'))?.startsWith(OWN_PASSWORD)) await live.config('SET', 'masterauth', '')
+export async function stopReplication(live: RedisClient, ...newMaster: [] | [string, string]): Promise<void> {
+  await live.call('REPLICAOF', ...(newMaster.length > 0 ? newMaster : ['NO', 'ONE']))
+  if ((await readSetting(live, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX)) await live.config('SET', 'masterauth', '')
 }
 
-export const follows = (info: Record<string, string>, { address, port }: Line): boolean =>
+export const isReplicaOf = (info: Record<string, string>, { address, port }: ReplicationLink): boolean =>
   info['role'] === 'slave' && info['master_host'] === address && info['master_port'] === String(port)
 
-const LONGEST_MS = 6 * 3_600_000
+const SYNC_TIMEOUT_MS = 6 * 3_600_000
 /** A replica that cannot store the RDB file requests it again forever, and refuses writes meanwhile. */
 const MAX_FULL_SYNCS = 3
 
 /** Waits until the live server has replicated all data. */
-export async function awaitSynced(live: Client, dir: string, { signal, onProgress }: DriverContext): Promise<void> {
-  const fullSyncs = async () => Number((await withScratch(dir, (client) => infoOf(client, 'stats')))['sync_full'])
+export async function awaitSynced(live: RedisClient, dir: string, { signal, onProgress }: DriverContext): Promise<void> {
+  const fullSyncs = async () => Number((await withScratch(dir, (client) => readInfo(client, 'stats')))['sync_full'])
   const syncsBefore = await fullSyncs()
   await until(
     async () => {
       onProgress({ phase: 'replicate' })
-      const info = await infoOf(live, 'replication')
-      const line = await lineOf(dir)
-      if (!follows(info, line))
+      const info = await readInfo(live, 'replication')
+      const link = await readReplicationLink(dir)
+      if (!isReplicaOf(info, link))
         throw new HoldfastError('STORE_CONFLICT', 'somebody else changed the replication of the live server during the restore', {
           next: 'start the restore again',
         })
@@ -97,10 +97,10 @@ export async function awaitSynced(live: Client, dir: string, { signal, onProgres
           },
         )
       return (
-        info['master_link_status'] === 'up' && info['master_replid'] === line.replid && Number(info['slave_repl_offset']) >= line.offset
+        info['master_link_status'] === 'up' && info['master_replid'] === link.replid && Number(info['slave_repl_offset']) >= link.offset
       )
     },
-    { timeoutMs: LONGEST_MS, everyMs: 50, what: 'the live server to have read it all', signal },
+    { timeoutMs: SYNC_TIMEOUT_MS, everyMs: 50, what: 'the live server to have read it all', signal },
   )
 }
 

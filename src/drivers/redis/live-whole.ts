@@ -6,56 +6,66 @@
  */
 import { join as under } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Swapped } from '../driver.ts'
-import { type Confirmed, requireServer } from './confirm.ts'
-import { type Client, describeRefusal, infoOf, placeOf, settingOf, withServer, writeRefusal } from './connect.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
+import { type ConfirmedRedisRestore, requireConfirmedServer } from './confirm.ts'
+import { type RedisClient, describeRefusal, readInfo, formatAddress, readSetting, withServer, getWriteRefusal } from './connect.ts'
 import { compareInventories } from './facts.ts'
 import { fetchByReplication } from './fetch.ts'
-import { inventoryOf } from './inventory.ts'
-import { requireEmpty, requireFit } from './live-fit.ts'
-import { awaitSynced, beginHistory, follows, join, lineFor, lineOf, OWN_PASSWORD, part } from './live-link.ts'
-import { bringRdb, databasesOf } from './restore.ts'
-import { destroyScratch, makeScratch, rdbOf, startScratch, withScratch } from './scratch.ts'
-import { requireNoFailover, sentinelsOf, wakeNotes } from './sentinel.ts'
-import { expectedOf, verify } from './verify.ts'
-import { engineOf } from './versions.ts'
-import type { Work } from './work.ts'
+import { buildInventory } from './inventory.ts'
+import { requireEmpty, requireCanReplicate } from './live-fit.ts'
+import {
+  awaitSynced,
+  establishReplicationId,
+  isReplicaOf,
+  startReplication,
+  createReplicationLink,
+  readReplicationLink,
+  RESTORE_PASSWORD_PREFIX,
+  stopReplication,
+} from './live-link.ts'
+import { downloadRdb, getDatabaseCount } from './restore.ts'
+import { destroyScratch, makeScratch, rdbPath, startScratch, withScratch } from './scratch.ts'
+import { requireNoFailover, discoverSentinels, buildSentinelReminders } from './sentinel.ts'
+import { getExpectedInventory, verify } from './verify.ts'
+import { readEngineLabel } from './versions.ts'
+import type { RedisContext } from './work.ts'
 
-export function liveWholeOf(work: Work, choice: RestoreChoice) {
+export function createServerRestore(work: RedisContext, choice: DriverRestoreOptions) {
   return {
-    async check(client: Client, manifest: Manifest): Promise<void> {
+    async check(client: RedisClient, manifest: Manifest): Promise<void> {
       if (choice.mode === 'empty') await requireEmpty(client)
-      await requireFit(work, client, manifest)
+      await requireCanReplicate(work, client, manifest)
     },
     restoreAside: (context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string) =>
-      fill(work, context, { manifest, source, dir }),
-    swap: (context: DriverContext, confirmed: Confirmed, place: Place) => swap(work, context, confirmed, place),
-    removeAside: (_: Manifest, dir: string) => giveUp(work, dir),
+      stageScratchMaster(work, context, { manifest, source, dir }),
+    swap: (context: DriverContext, confirmed: ConfirmedRedisRestore, place: StagedRedisRestore) =>
+      commitByReplication(work, context, confirmed, place),
+    removeAside: (_: Manifest, dir: string) => abortRestore(work, dir),
   }
 }
 
-export interface Place {
+export interface StagedRedisRestore {
   oid?: string | undefined
   dir: string
 }
 
 /** Starts and verifies the scratch master. Returns its replication ID as `oid`, which distinguishes it from a stale attempt's server. */
-async function fill(
-  work: Work,
+async function stageScratchMaster(
+  work: RedisContext,
   context: DriverContext,
   { manifest, source, dir }: { manifest: Manifest; source: ArtifactSource; dir: string },
 ): Promise<{ database: string; oid: string; bytes: number }> {
   const { config } = work
   const server = await work.server()
-  const listen = await withServer(server, (client) => lineFor(client, config.address))
+  const listen = await withServer(server, (client) => createReplicationLink(client, config.address))
   await makeScratch(dir)
   try {
-    await bringRdb(manifest, source, dir, context)
-    await startScratch({ config, dir, databases: databasesOf(manifest), listen, signal: context.signal })
-    requireGreen(
+    await downloadRdb(manifest, source, dir, context)
+    await startScratch({ config, dir, databases: getDatabaseCount(manifest), listen, signal: context.signal })
+    requireChecksPassed(
       manifest,
       await verify(config, context, manifest, { kind: 'live', dir, connection: '', database: '' }, { depth: 'full', assertions: [] }),
     )
@@ -64,59 +74,64 @@ async function fill(
       await client.call('DEBUG', 'SET-ACTIVE-EXPIRE', '0')
       await client.call('REPLICAOF', 'NO', 'ONE')
     })
-    return { database: placeOf(server), oid: await beginHistory(dir), bytes: manifest.sizeBytes }
+    return { database: formatAddress(server), oid: await establishReplicationId(dir), bytes: manifest.sizeBytes }
   } catch (error) {
     await destroyScratch(dir)
     throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
   }
 }
 
-async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { oid, dir }: Place): Promise<Swapped> {
+async function commitByReplication(
+  work: RedisContext,
+  context: DriverContext,
+  confirmed: ConfirmedRedisRestore,
+  { oid, dir }: StagedRedisRestore,
+): Promise<InPlaceCommitResult> {
   const server = await work.server()
-  const place = placeOf(server)
+  const address = formatAddress(server)
   const notes = ['the ACL users were not changed. To restore them: --part acl', 'the old data is in the safety backup']
   const warnings: string[] = []
   await withServer(server, async (client) => {
-    const info = await infoOf(client, 'replication')
+    const info = await readInfo(client, 'replication')
     // A promoted server keeps its former master's ID in `master_replid2`. A match means that an earlier attempt finished the commit.
-    if (info['role'] === 'master' && oid !== undefined && info['master_replid2'] === oid) return part(client)
-    const line = await lineOf(dir).catch((error: unknown) => {
+    if (info['role'] === 'master' && oid !== undefined && info['master_replid2'] === oid) return stopReplication(client)
+    const link = await readReplicationLink(dir).catch((error: unknown) => {
       throw new HoldfastError('NOT_FOUND', `the restored server in ${dir} does not run`, {
         object: dir,
         cause: error,
         next: 'start the restore again',
       })
     })
-    if (line.role !== 'master' || (oid !== undefined && line.replid !== oid))
+    if (link.role !== 'master' || (oid !== undefined && link.replid !== oid))
       throw new HoldfastError('STORE_CONFLICT', `Cannot continue with ${dir}: another attempt of this restore replaced it`, {
         object: dir,
         next: 'start the restore again',
       })
-    if (!follows(info, line)) {
-      await requireServer(client, place, confirmed)
+    if (!isReplicaOf(info, link)) {
+      await requireConfirmedServer(client, address, confirmed)
       await requireNoFailover(server, client)
-      await join(client, line)
+      await startReplication(client, link)
     }
     await awaitSynced(client, dir, context)
-    const unknown = await compareLive(work, context, client, confirmed.manifest, dir)
-    await part(client)
-    if ((await infoOf(client, 'replication'))['role'] !== 'master')
-      throw new HoldfastError('STORE_CONFLICT', `${place} has the restored data, but is still a replica and refuses writes`, {
-        object: place,
+    const skipReason = await verifyLiveServer(work, context, client, confirmed.manifest, dir)
+    await stopReplication(client)
+    if ((await readInfo(client, 'replication'))['role'] !== 'master')
+      throw new HoldfastError('STORE_CONFLICT', `${address} has the restored data, but is still a replica and refuses writes`, {
+        object: address,
         next: 'find out what changes its replication, like Sentinel, then run REPLICAOF NO ONE on it',
       })
-    const refusal = await writeRefusal(client)
-    if (refusal !== undefined) warnings.push(describeRefusal(place, refusal))
-    if (unknown !== undefined)
+    const refusal = await getWriteRefusal(client)
+    if (refusal !== undefined) warnings.push(describeRefusal(address, refusal))
+    if (skipReason !== undefined)
       warnings.push(
-        `${place} holds recovery point ${confirmed.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}, but could not be compared with it: ${unknown}`,
+        `${address} holds recovery point ${confirmed.manifest.id}${refusal === undefined ? ' and accepts writes' : ''}, but could not be compared with it: ${skipReason}`,
       )
     await awaitAppendOnly(client, context)
     // A failed Sentinel lookup must not fail the completed restore.
-    notes.push(...wakeNotes(await sentinelsOf(server, client).catch(() => [])))
+    notes.push(...buildSentinelReminders(await discoverSentinels(server, client).catch(() => [])))
   })
   await destroyScratch(dir)
-  return { database: place, notes, ...(warnings.length > 0 && { warnings }) }
+  return { database: address, notes, ...(warnings.length > 0 && { warnings }) }
 }
 
 /**
@@ -124,10 +139,10 @@ async function swap(work: Work, context: DriverContext, confirmed: Confirmed, { 
  * cannot run, returns the reason and lets the restore finish, because the staged data was already verified.
  * @throws VERIFY_FAILED if the data differs.
  */
-async function compareLive(
-  work: Work,
+async function verifyLiveServer(
+  work: RedisContext,
   context: DriverContext,
-  client: Client,
+  client: RedisClient,
   manifest: Manifest,
   dir: string,
 ): Promise<string | undefined> {
@@ -135,44 +150,48 @@ async function compareLive(
   const { config } = work
   await makeScratch(compared)
   try {
-    await fetchByReplication(config, await work.server(), rdbOf(compared), context)
+    await fetchByReplication(config, await work.server(), rdbPath(compared), context)
     context.onProgress({ phase: 'compare' })
-    await startScratch({ config, dir: compared, databases: databasesOf(manifest), tied: true, signal: context.signal })
-    const look = { depth: 'digests', signal: context.signal, onProgress: (phase: string) => context.onProgress({ phase }) } as const
+    await startScratch({ config, dir: compared, databases: getDatabaseCount(manifest), tied: true, signal: context.signal })
+    const inventoryOptions = {
+      depth: 'digests',
+      signal: context.signal,
+      onProgress: (phase: string) => context.onProgress({ phase }),
+    } as const
     const held = await withScratch(compared, async (scratch) => ({
-      found: await inventoryOf(scratch, look),
-      engine: await engineOf(scratch),
+      found: await buildInventory(scratch, inventoryOptions),
+      engine: await readEngineLabel(scratch),
     }))
-    const expected = await expectedOf(config, context, manifest, { dir, depth: 'full', engine: held.engine })
-    requireGreen(manifest, compareInventories(expected, held.found))
+    const expected = await getExpectedInventory(config, context, manifest, { dir, depth: 'full', engine: held.engine })
+    requireChecksPassed(manifest, compareInventories(expected, held.found))
     return undefined
   } catch (error) {
     if (context.signal.aborted) throw error
     if (!(error instanceof HoldfastError) || error.code !== 'VERIFY_FAILED') return messageOf(error)
     // The data is wrong. Keep the server read-only, as a replica of an unreachable master, until an operator intervenes.
-    await part(client, '127.0.0.1', '0')
+    await stopReplication(client, '127.0.0.1', '0')
     throw error
   } finally {
     await destroyScratch(compared)
   }
 }
 
-function requireGreen(manifest: Manifest, assertions: Assertion[]): void {
-  const red = assertions.filter(({ ok }) => !ok)
-  if (red.length === 0) return
-  const words = red.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
-  throw new HoldfastError('VERIFY_FAILED', `the restored data differs from the manifest: ${words.join('; ')}`, {
+function requireChecksPassed(manifest: Manifest, assertions: VerificationCheck[]): void {
+  const failed = assertions.filter(({ ok }) => !ok)
+  if (failed.length === 0) return
+  const details = failed.slice(0, 5).map(({ name, expected, actual }) => `${name}: expected ${expected}, found ${actual}`)
+  throw new HoldfastError('VERIFY_FAILED', `the restored data differs from the manifest: ${details.join('; ')}`, {
     object: `${manifest.source}/${manifest.id}`,
     next: 'restore the safety backup if INFO replication of the live server shows the master 127.0.0.1:0: it then has this data, and accepts no writes',
   })
 }
 
 /** Waits for the AOF rewrite that follows a full sync. Until it ends, the restored data would not survive a restart. */
-async function awaitAppendOnly(client: Client, { signal, onProgress }: DriverContext): Promise<void> {
+async function awaitAppendOnly(client: RedisClient, { signal, onProgress }: DriverContext): Promise<void> {
   await until(
     async () => {
       onProgress({ phase: 'append-only file' })
-      const info = await infoOf(client, 'persistence')
+      const info = await readInfo(client, 'persistence')
       return (
         info['aof_enabled'] !== '1' ||
         (info['aof_rewrite_in_progress'] === '0' && info['aof_rewrite_scheduled'] === '0' && info['aof_last_bgrewrite_status'] === 'ok')
@@ -183,12 +202,12 @@ async function awaitAppendOnly(client: Client, { signal, onProgress }: DriverCon
 }
 
 /** Promotes the live server if it still replicates from this restore, and removes the scratch server. */
-async function giveUp(work: Work, dir: string): Promise<void> {
-  const line = await lineOf(dir).catch(() => undefined)
+async function abortRestore(work: RedisContext, dir: string): Promise<void> {
+  const link = await readReplicationLink(dir).catch(() => undefined)
   await withServer(await work.server(), async (client) => {
-    const info = await infoOf(client, 'replication')
-    const left = (await settingOf(client, 'masterauth'))?.startsWith(OWN_PASSWORD) === true
-    if (info['role'] === 'slave' && (left || (line && follows(info, line)))) await part(client)
+    const info = await readInfo(client, 'replication')
+    const left = (await readSetting(client, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX) === true
+    if (info['role'] === 'slave' && (left || (link && isReplicaOf(info, link)))) await stopReplication(client)
   })
   await destroyScratch(dir)
 }

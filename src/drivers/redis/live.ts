@@ -1,47 +1,49 @@
 /** Restore in place for Redis: restores selected graphs and ACL users, or delegates to `replace-server.ts` for the whole server. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { LiveRestore, RestoreChoice } from '../driver.ts'
-import { fingerprintOf, requireServer } from './confirm.ts'
-import { placeOf, withServer } from './connect.ts'
-import { livePartsOf } from './live-parts.ts'
-import { liveWholeOf } from './live-whole.ts'
-import { graphsWanted } from './parts.ts'
-import { besideDir, type Work } from './work.ts'
+import type { InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
+import { computeFingerprint, requireConfirmedServer } from './confirm.ts'
+import { formatAddress, withServer } from './connect.ts'
+import { createPartsRestore } from './live-parts.ts'
+import { createServerRestore } from './live-whole.ts'
+import { selectGraphs } from './parts.ts'
+import { defaultRestoreDir, type RedisContext } from './work.ts'
 
-export function createLive(work: Work): LiveRestore {
-  const way = (choice: RestoreChoice) => (choice.parts ? livePartsOf(work, choice) : liveWholeOf(work, choice))
+export function createInPlaceRestore(work: RedisContext): InPlaceRestore {
+  const selectStrategy = (choice: DriverRestoreOptions) =>
+    choice.parts ? createPartsRestore(work, choice) : createServerRestore(work, choice)
   return {
     fingerprint: async () => {
       const server = await work.server()
-      return withServer(server, (client) => fingerprintOf(client, placeOf(server)))
+      return withServer(server, (client) => computeFingerprint(client, formatAddress(server)))
     },
     async check(manifest, confirm, choice = {}) {
-      requireKnown(manifest, choice)
+      requireValidOptions(manifest, choice)
       const server = await work.server()
       await withServer(server, async (client) => {
-        await requireServer(client, placeOf(server), { manifest, confirm })
-        await way(choice).check(client, manifest)
+        await requireConfirmedServer(client, formatAddress(server), { manifest, confirm })
+        await selectStrategy(choice).check(client, manifest)
       })
     },
     restoreAside: (context, manifest, source, place) =>
-      way(place?.choice ?? {}).restoreAside(context, manifest, source, place?.dir ?? besideDir(work, manifest.id)),
+      selectStrategy(place?.choice ?? {}).restoreAside(context, manifest, source, place?.dir ?? defaultRestoreDir(work, manifest.id)),
     swap: (manifest, confirm, oid, filling) =>
-      way(filling?.choice ?? {}).swap(
+      selectStrategy(filling?.choice ?? {}).swap(
         filling?.context ?? { signal: new AbortController().signal, onProgress: () => {} },
         { manifest, confirm },
-        { oid, dir: filling?.dir ?? besideDir(work, manifest.id) },
+        { oid, dir: filling?.dir ?? defaultRestoreDir(work, manifest.id) },
         filling?.source,
       ),
-    removeAside: (manifest, place) => way(place?.choice ?? {}).removeAside(manifest, place?.dir ?? besideDir(work, manifest.id)),
+    removeAside: (manifest, place) =>
+      selectStrategy(place?.choice ?? {}).removeAside(manifest, place?.dir ?? defaultRestoreDir(work, manifest.id)),
   }
 }
 
-function requireKnown(manifest: Manifest, choice: RestoreChoice): void {
+function requireValidOptions(manifest: Manifest, choice: DriverRestoreOptions): void {
   if (choice.mode === 'upsert')
     throw new HoldfastError('INPUT_INVALID', 'Cannot use --mode upsert: a graph or a server is always replaced as a whole', {
       object: 'mode',
       next: 'use --mode empty or --mode replace',
     })
-  if (choice.parts || choice.into !== undefined) graphsWanted(manifest, choice)
+  if (choice.parts || choice.into !== undefined) selectGraphs(manifest, choice)
 }

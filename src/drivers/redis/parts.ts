@@ -1,11 +1,11 @@
 /** Names, selects and compares the artifacts and inventory entries in the manifest of a Redis recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import type { RestoreChoice } from '../driver.ts'
+import type { DriverRestoreOptions } from '../driver.ts'
 import { ACL_PART } from './acl.ts'
 import type { GraphName } from './facts.ts'
 
-export interface WantedGraph {
+export interface SelectedGraph {
   artifact: Artifact
   graph: GraphName
   /** Name and database of the restored graph. */
@@ -16,8 +16,10 @@ export interface WantedGraph {
  * Returns the graphs selected by `parts`.
  * @throws INPUT_INVALID if a part is unknown, or if `into` is set and the selection is not exactly one graph.
  */
-export function graphsWanted(manifest: Manifest, { parts = [], into }: RestoreChoice): WantedGraph[] {
-  const graphs = manifest.artifacts.filter(({ role }) => role === 'graph').map((artifact) => ({ artifact, graph: graphOf(artifact) }))
+export function selectGraphs(manifest: Manifest, { parts = [], into }: DriverRestoreOptions): SelectedGraph[] {
+  const graphs = manifest.artifacts
+    .filter(({ role }) => role === 'graph')
+    .map((artifact) => ({ artifact, graph: parseGraphPart(artifact) }))
   const wanted = parts
     .filter((part) => part !== ACL_PART)
     .map((part) => {
@@ -40,12 +42,12 @@ export function graphsWanted(manifest: Manifest, { parts = [], into }: RestoreCh
   return wanted
 }
 
-export const usersWanted = (manifest: Manifest, { parts = [] }: RestoreChoice): Artifact | undefined =>
+export const selectUsersArtifact = (manifest: Manifest, { parts = [] }: DriverRestoreOptions): Artifact | undefined =>
   parts.includes(ACL_PART) ? manifest.artifacts.find(({ role }) => role === ACL_PART) : undefined
 
 const hasUsers = (manifest: Manifest): boolean => manifest.artifacts.some(({ role }) => role === ACL_PART)
 
-function graphOf({ part }: Artifact): GraphName {
+function parseGraphPart({ part }: Artifact): GraphName {
   const [, db, name] = part.split('/')
   return { db: Number(db), name: decodeURIComponent(name ?? '') }
 }

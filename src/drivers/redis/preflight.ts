@@ -2,38 +2,46 @@
 import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { HoldfastError } from '../../core/errors.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
-import { type Client, describeRefusal, infoOf, placeOf, settingOf, withServer, writeRefusal } from './connect.ts'
-import { checkProgramVersion, compareVersions, type Engine, engineIn, GRAPH_MODULE, modulesOf, programVersion } from './versions.ts'
-import type { Work } from './work.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { type RedisClient, describeRefusal, readInfo, formatAddress, readSetting, withServer, getWriteRefusal } from './connect.ts'
+import {
+  checkProgramVersion,
+  compareVersions,
+  type RedisEngine,
+  parseEngine,
+  GRAPH_MODULE,
+  listModules,
+  programVersion,
+} from './versions.ts'
+import type { RedisContext } from './work.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 type Info = Record<string, string>
 
-const OLDEST = '7.0'
+const MIN_SERVER_VERSION = '7.0'
 
-export async function preflight({ config, server }: Work, context: DriverContext): Promise<Preflight> {
+export async function preflight({ config, server }: RedisContext, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  const at = await server()
+  const endpoint = await server()
   const programs = {
     'redis-server program': await programVersion(config.programs.server, context.signal),
     ...(await checkProgramVersion(config.programs.checkRdb, context.signal)),
     'redis-cli': await programVersion(config.programs.cli, context.signal),
   }
-  return withServer(at, async (client) => {
-    const info = await infoOf(client, 'server', 'memory', 'persistence', 'replication', 'cluster')
-    const engine = engineIn(info)
-    requireVersions(placeOf(at), engine, programs)
-    const modules = await modulesOf(client)
+  return withServer(endpoint, async (client) => {
+    const info = await readInfo(client, 'server', 'memory', 'persistence', 'replication', 'cluster')
+    const engine = parseEngine(info)
+    requireVersions(formatAddress(endpoint), engine, programs)
+    const modules = await listModules(client)
     const findings = [
-      clusterFinding(info),
-      replicaFinding(info),
-      modulesFinding(config, modules),
-      memoryFinding(config, info),
-      savesFinding(placeOf(at), info, await writeRefusal(client)),
-      await transferFinding(config, client, engine),
-      await folderFinding(config),
-      await usersFinding(config, client),
+      checkNotClustered(info),
+      checkReplicaLink(info),
+      checkModules(config, modules),
+      checkWorkerMemory(config, info),
+      checkLastSave(formatAddress(endpoint), info, await getWriteRefusal(client)),
+      await checkDisklessTransfer(config, client, engine),
+      await checkDataDir(config),
+      await checkAclAccess(config, client),
     ]
     return {
       versions: {
@@ -42,20 +50,20 @@ export async function preflight({ config, server }: Work, context: DriverContext
         ...Object.fromEntries(Object.entries(modules).map(([name, of]) => [`module ${name}`, of])),
       },
       estimateBytes: Number(info['used_memory']),
-      findings: findings.filter((finding): finding is Finding => finding !== undefined),
+      findings: findings.filter((finding): finding is PreflightCheck => finding !== undefined),
     }
   })
 }
 
-function requireVersions(place: string, { name, version }: Engine, { 'redis-cli': _, ...programs }: Record<string, string>): void {
+function requireVersions(place: string, { name, version }: RedisEngine, { 'redis-cli': _, ...programs }: Record<string, string>): void {
   const title = name === 'valkey' ? 'Valkey' : 'Redis'
-  if (compareVersions(version, OLDEST) < 0)
+  if (compareVersions(version, MIN_SERVER_VERSION) < 0)
     throw new HoldfastError(
       'VERSION_UNFIT',
-      `Cannot back up ${place}: it is ${title} ${version}, and the oldest supported version is ${OLDEST}`,
+      `Cannot back up ${place}: it is ${title} ${version}, and the oldest supported version is ${MIN_SERVER_VERSION}`,
       {
         object: place,
-        next: `upgrade the server to ${OLDEST} or later`,
+        next: `upgrade the server to ${MIN_SERVER_VERSION} or later`,
       },
     )
   for (const [program, of] of Object.entries(programs))
@@ -70,7 +78,7 @@ function requireVersions(place: string, { name, version }: Engine, { 'redis-cli'
       )
 }
 
-const clusterFinding = (info: Info): Finding => ({
+const checkNotClustered = (info: Info): PreflightCheck => ({
   name: 'cluster',
   ok: info['cluster_enabled'] !== '1',
   required: true,
@@ -81,7 +89,7 @@ const clusterFinding = (info: Info): Finding => ({
   next: 'use a server that is not in a cluster: clusters cannot be backed up',
 })
 
-function replicaFinding(info: Info): Finding | undefined {
+function checkReplicaLink(info: Info): PreflightCheck | undefined {
   if (info['role'] !== 'slave') return undefined
   const ok = info['master_link_status'] === 'up'
   return {
@@ -93,7 +101,7 @@ function replicaFinding(info: Info): Finding | undefined {
   }
 }
 
-function modulesFinding({ modules: paths, load }: Work['config'], modules: Record<string, string>): Finding | undefined {
+function checkModules({ modules: paths, load }: RedisContext['config'], modules: Record<string, string>): PreflightCheck | undefined {
   const names = Object.keys(modules)
   if (names.length === 0) return undefined
   const graphs = GRAPH_MODULE in modules ? ', which is needed to restore FalkorDB' : ''
@@ -106,7 +114,7 @@ function modulesFinding({ modules: paths, load }: Work['config'], modules: Recor
   }
 }
 
-function memoryFinding({ load }: Work['config'], info: Info): Finding | undefined {
+function checkWorkerMemory({ load }: RedisContext['config'], info: Info): PreflightCheck | undefined {
   if (!load) return undefined
   const need = Number(info['used_memory'])
   const free = freemem()
@@ -119,7 +127,7 @@ function memoryFinding({ load }: Work['config'], info: Info): Finding | undefine
   }
 }
 
-const savesFinding = (place: string, info: Info, refusal: string | undefined): Finding => ({
+const checkLastSave = (place: string, info: Info, refusal: string | undefined): PreflightCheck => ({
   name: 'last save',
   ok: info['rdb_last_bgsave_status'] === 'ok' && refusal === undefined,
   required: false,
@@ -133,11 +141,15 @@ const savesFinding = (place: string, info: Info, refusal: string | undefined): F
 })
 
 /** Reports a replication transfer that would go through the server's disk, where a failure makes the server refuse writes. */
-async function transferFinding({ fetch }: Work['config'], client: Client, engine: Engine): Promise<Finding | undefined> {
+async function checkDisklessTransfer(
+  { fetch }: RedisContext['config'],
+  client: RedisClient,
+  engine: RedisEngine,
+): Promise<PreflightCheck | undefined> {
   // Valkey 9.1 always sends the data to `valkey-cli` without using its disk, regardless of `repl-diskless-sync`.
   if (engine.name === 'valkey' && compareVersions(engine.version, '9.1') >= 0) return undefined
-  if (fetch !== 'replication' || (await settingOf(client, 'repl-diskless-sync')) !== 'no') return undefined
-  if (!(await settingOf(client, 'save')) || (await settingOf(client, 'stop-writes-on-bgsave-error')) !== 'yes') return undefined
+  if (fetch !== 'replication' || (await readSetting(client, 'repl-diskless-sync')) !== 'no') return undefined
+  if (!(await readSetting(client, 'save')) || (await readSetting(client, 'stop-writes-on-bgsave-error')) !== 'yes') return undefined
   return {
     name: 'diskless transfer',
     ok: false,
@@ -148,7 +160,7 @@ async function transferFinding({ fetch }: Work['config'], client: Client, engine
   }
 }
 
-async function folderFinding({ fetch, dataDir = '' }: Work['config']): Promise<Finding | undefined> {
+async function checkDataDir({ fetch, dataDir = '' }: RedisContext['config']): Promise<PreflightCheck | undefined> {
   if (fetch !== 'folder') return undefined
   const ok = await access(dataDir, constants.R_OK | constants.X_OK).then(
     () => true,
@@ -163,7 +175,7 @@ async function folderFinding({ fetch, dataDir = '' }: Work['config']): Promise<F
   }
 }
 
-async function usersFinding({ acl }: Work['config'], client: Client): Promise<Finding | undefined> {
+async function checkAclAccess({ acl }: RedisContext['config'], client: RedisClient): Promise<PreflightCheck | undefined> {
   if (!acl) return undefined
   const ok = await client.call('ACL', 'LIST').then(
     () => true,

@@ -2,19 +2,19 @@
 import { statfs } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Restored } from '../driver.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { importGraph } from './graph-import.ts'
-import { graphsWanted } from './parts.ts'
-import { destroyScratch, makeScratch, rdbOf, socketOf, startScratch, withScratch } from './scratch.ts'
+import { selectGraphs } from './parts.ts'
+import { destroyScratch, makeScratch, rdbPath, socketPath, startScratch, withScratch } from './scratch.ts'
 
-export interface RestoreOptions {
+export interface RedisRestoreOptions {
   dir: string
   /** True if the instance is restored for use. A failed start then fails the restore instead of being left to verification. */
   promote?: boolean
-  choice?: RestoreChoice
+  choice?: DriverRestoreOptions
 }
 
 export async function restoreScratch(
@@ -22,27 +22,27 @@ export async function restoreScratch(
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, promote = false, choice = {} }: RestoreOptions,
-): Promise<Restored> {
+  { dir, promote = false, choice = {} }: RedisRestoreOptions,
+): Promise<RestoreOutput> {
   await makeScratch(dir)
   try {
-    const scratch = { config, dir, databases: databasesOf(manifest), signal: context.signal }
-    if (choice.parts) await fillWithGraphs({ ...scratch, writable: true }, context, manifest, source, choice)
+    const scratch = { config, dir, databases: getDatabaseCount(manifest), signal: context.signal }
+    if (choice.parts) await startWithGraphs({ ...scratch, writable: true }, context, manifest, source, choice)
     else {
-      await bringRdb(manifest, source, dir, context)
+      await downloadRdb(manifest, source, dir, context)
       await startScratch(scratch).catch((error: unknown) => {
         // Verification reports a server that cannot load the file.
         if (promote || context.signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') throw error
       })
     }
-    const socket = socketOf(dir)
+    const socket = socketPath(dir)
     return {
       target: {
         kind: 'scratch',
         dir,
         connection: `unix://${socket}`,
         database: manifest.source,
-        connect: `${shellWord(config.programs.cli)} -s ${shellWord(socket)}`,
+        connect: `${quoteShellArg(config.programs.cli)} -s ${quoteShellArg(socket)}`,
       },
       bytes: manifest.sizeBytes,
     }
@@ -56,7 +56,7 @@ export async function restoreScratch(
  * Downloads the recovery point's RDB file into a scratch directory.
  * @throws SPACE_SHORT if it does not fit.
  */
-export async function bringRdb(manifest: Manifest, source: ArtifactSource, dir: string, context: DriverContext): Promise<void> {
+export async function downloadRdb(manifest: Manifest, source: ArtifactSource, dir: string, context: DriverContext): Promise<void> {
   const { bavail, bsize } = await statfs(dir)
   const rdb = rdbArtifact(manifest)
   const need = rdb.plainBytes ?? manifest.sizeBytes
@@ -67,18 +67,18 @@ export async function bringRdb(manifest: Manifest, source: ArtifactSource, dir: 
       { object: dir },
     )
   context.onProgress({ phase: 'download' })
-  await source.toFile(rdb, rdbOf(dir))
+  await source.toFile(rdb, rdbPath(dir))
   context.onProgress({ phase: 'load' })
 }
 
-async function fillWithGraphs(
+async function startWithGraphs(
   scratch: Parameters<typeof startScratch>[0],
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  choice: RestoreChoice,
+  choice: DriverRestoreOptions,
 ): Promise<void> {
-  const wanted = graphsWanted(manifest, choice)
+  const wanted = selectGraphs(manifest, choice)
   await startScratch(scratch)
   await withScratch(scratch.dir, async (client) => {
     for (const graph of wanted) {
@@ -94,4 +94,4 @@ export function rdbArtifact(manifest: Manifest): Artifact {
   throw new HoldfastError('INTEGRITY', `${manifest.source}/${manifest.id} has no RDB file`, { object: manifest.id })
 }
 
-export const databasesOf = ({ consistency }: Manifest): number => Number(consistency['databases'] ?? 16)
+export const getDatabaseCount = ({ consistency }: Manifest): number => Number(consistency['databases'] ?? 16)

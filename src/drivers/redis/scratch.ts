@@ -8,13 +8,13 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { startDaemon } from '../../process/daemon.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import { makeOwnFolder, removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
 import { linkShortPath, shortPath } from '../common/short-path.ts'
 import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
 import type { RedisSourceConfig } from './config.ts'
-import { type Client, infoOf, withSocket } from './connect.ts'
+import { type RedisClient, readInfo, withSocket } from './connect.ts'
 
-export interface ScratchOptions {
+export interface RedisScratchOptions {
   config: Pick<RedisSourceConfig, 'programs' | 'modules'>
   /** Directory that holds `dump.rdb`. Without that file, the server starts empty. */
   dir: string
@@ -29,15 +29,15 @@ export interface ScratchOptions {
   signal?: AbortSignal
 }
 
-export const rdbOf = (dir: string): string => join(dir, 'dump.rdb')
-export const socketOf = (dir: string): string => join(shortPath(dir), 'redis.sock')
-const confOf = (dir: string): string => join(dir, 'redis.conf')
-const logOf = (dir: string): string => join(dir, 'redis.log')
+export const rdbPath = (dir: string): string => join(dir, 'dump.rdb')
+export const socketPath = (dir: string): string => join(shortPath(dir), 'redis.sock')
+const configPath = (dir: string): string => join(dir, 'redis.conf')
+const logPath = (dir: string): string => join(dir, 'redis.log')
 
 /** Creates an empty scratch directory. Removes any leftovers of an earlier attempt first. */
 export async function makeScratch(dir: string): Promise<void> {
   await destroyScratch(dir)
-  await makeOwnFolder(dir)
+  await createMarkedDir(dir)
 }
 
 /**
@@ -45,69 +45,72 @@ export async function makeScratch(dir: string): Promise<void> {
  * replica: replicas keep expired keys, so the same RDB always yields the same keys.
  * @throws PROCESS_FAILED with the end of the server log if the RDB does not load.
  */
-export async function startScratch(options: ScratchOptions): Promise<void> {
+export async function startScratch(options: RedisScratchOptions): Promise<void> {
   const { dir, config, tied = false, signal } = options
   await linkShortPath(dir)
-  await writeFile(confOf(dir), configuration(options).join('\n'), { mode: 0o600 })
-  const command = { program: config.programs.server, args: [confOf(dir)], cwd: dir }
-  if (tied) await startDaemon(command, { logFile: logOf(dir), signal })
+  await writeFile(configPath(dir), buildServerConfig(options).join('\n'), { mode: 0o600 })
+  const command = { program: config.programs.server, args: [configPath(dir)], cwd: dir }
+  if (tied) await startDaemon(command, { logFile: logPath(dir), signal })
   else await run(command, { signal })
   await awaitLoaded(dir, signal)
 }
 
 /** Restarts a scratch server with its existing configuration, unless it is running. */
-export async function resumeScratch(config: ScratchOptions['config'], dir: string, signal?: AbortSignal): Promise<void> {
+export async function resumeScratch(config: RedisScratchOptions['config'], dir: string, signal?: AbortSignal): Promise<void> {
   await linkShortPath(dir)
   if ((await processesIn(dir)).length === 0)
-    await run({ program: config.programs.server, args: [confOf(dir), '--daemonize', 'yes'], cwd: dir }, { signal })
+    await run({ program: config.programs.server, args: [configPath(dir), '--daemonize', 'yes'], cwd: dir }, { signal })
   await awaitLoaded(dir, signal)
 }
 
 /** Stops the server and removes its directory. Idempotent, and may be called from any process. */
 export async function destroyScratch(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+  await requireMarkedDir(dir)
   await stopProcessesIn(dir)
-  await removeOwnFolder(dir)
+  await removeMarkedDir(dir)
 }
 
 /** Runs `use` with a connection to the scratch server, using the password from its configuration if it has one. */
-export async function withScratch<T>(dir: string, use: (client: Client) => Promise<T>): Promise<T> {
-  const conf = await readFile(confOf(dir), 'utf8').catch(() => '')
+export async function withScratch<T>(dir: string, use: (client: RedisClient) => Promise<T>): Promise<T> {
+  const conf = await readFile(configPath(dir), 'utf8').catch(() => '')
   const password = /^requirepass (.*)$/m.exec(conf)?.[1]
-  return withSocket(socketOf(dir), password === undefined ? undefined : String(JSON.parse(password)), use)
+  return withSocket(socketPath(dir), password === undefined ? undefined : String(JSON.parse(password)), use)
 }
 
-const LONGEST_LOAD_MS = 6 * 3_600_000
+const LOAD_TIMEOUT_MS = 6 * 3_600_000
 
 async function awaitLoaded(dir: string, signal: AbortSignal | undefined): Promise<void> {
   const loaded = async () => {
-    const answer = await withScratch(dir, (client) => infoOf(client, 'persistence')).catch((error: unknown) => {
+    const answer = await withScratch(dir, (client) => readInfo(client, 'persistence')).catch((error: unknown) => {
       if (error instanceof HoldfastError && error.retryable) return undefined
       throw error
     })
     if (answer?.['loading'] === '0') return true
     // The process check follows the failed request. If the server exits after the check, the next poll detects it.
-    if (answer === undefined && (await processesIn(dir)).length === 0) throw await notStarted(dir)
+    if (answer === undefined && (await processesIn(dir)).length === 0) throw await startFailedError(dir)
     return false
   }
-  await until(loaded, { timeoutMs: LONGEST_LOAD_MS, everyMs: 50, what: `the server in ${dir} to load its data`, signal })
+  await until(loaded, { timeoutMs: LOAD_TIMEOUT_MS, everyMs: 50, what: `the server in ${dir} to load its data`, signal })
 }
 
-async function notStarted(dir: string): Promise<HoldfastError> {
-  const log = await readFile(logOf(dir), 'utf8').catch((error: unknown) => messageOf(error))
+async function startFailedError(dir: string): Promise<HoldfastError> {
+  const log = await readFile(logPath(dir), 'utf8').catch((error: unknown) => messageOf(error))
   const lines = log.trimEnd().split('\n').slice(-6).join(' | ')
-  return new HoldfastError('PROCESS_FAILED', `Cannot start a Redis server in ${dir}: ${lines}`, { object: dir, next: `read ${logOf(dir)}` })
+  return new HoldfastError('PROCESS_FAILED', `Cannot start a Redis server in ${dir}: ${lines}`, {
+    object: dir,
+    next: `read ${logPath(dir)}`,
+  })
 }
 
 /** Builds the server configuration. The source's settings are not reused, because they name production files, modules and addresses. */
-function configuration({ config, dir, databases, tied, listen, writable }: ScratchOptions): string[] {
+function buildServerConfig({ config, dir, databases, tied, listen, writable }: RedisScratchOptions): string[] {
   const user = listen?.username ? [`user ${listen.username} on ${JSON.stringify(`>${listen.password}`)} ~* &* +@all`] : []
   const network = listen
     ? [`bind ${listen.address}`, `port ${listen.port}`, `requirepass ${JSON.stringify(listen.password)}`, ...user]
     : ['port 0']
   return [
     ...network,
-    `unixsocket ${JSON.stringify(socketOf(dir))}`,
+    `unixsocket ${JSON.stringify(socketPath(dir))}`,
     'unixsocketperm 700',
     `dir ${JSON.stringify(dir)}`,
     'dbfilename dump.rdb',
@@ -116,7 +119,7 @@ function configuration({ config, dir, databases, tied, listen, writable }: Scrat
     'appendonly no',
     `daemonize ${tied ? 'no' : 'yes'}`,
     `pidfile ${JSON.stringify(join(dir, 'redis.pid'))}`,
-    `logfile ${JSON.stringify(logOf(dir))}`,
+    `logfile ${JSON.stringify(logPath(dir))}`,
     // Port 0 is unreachable, so the server stays a replica without a master.
     ...(writable ? [] : ['replicaof 127.0.0.1 0']),
     'maxmemory 0',

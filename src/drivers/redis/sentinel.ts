@@ -3,9 +3,9 @@
  * they promote another server, and then there are two masters.
  */
 import { HoldfastError } from '../../core/errors.ts'
-import { shellWord } from '../../core/shell.ts'
-import { happens } from '../../process/wait.ts'
-import { type Client, infoOf, type Server, withServer } from './connect.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import { type RedisClient, readInfo, type RedisEndpoint, withServer } from './connect.ts'
 
 /** Channel on which each Sentinel announces itself every two seconds, on every server that it monitors. */
 const HELLO = '__sentinel__:hello'
@@ -21,17 +21,17 @@ export interface Sentinel {
   downAfterMs: number | undefined
 }
 
-export async function sentinelsOf(server: Server, client: Client): Promise<Sentinel[]> {
+export async function discoverSentinels(server: RedisEndpoint, client: RedisClient): Promise<Sentinel[]> {
   // Check `INFO` first, because it needs no pub/sub permission. A server without subscribed channels has no Sentinel.
-  if ((await infoOf(client, 'stats'))['pubsub_channels'] === '0') return []
+  if ((await readInfo(client, 'stats'))['pubsub_channels'] === '0') return []
   const [, subscribers] = (await client.call('PUBSUB', 'NUMSUB', HELLO)) as [string, string]
   if (Number(subscribers) === 0) return []
-  const found = await hear(server, Number(subscribers))
+  const found = await collectHelloMessages(server, Number(subscribers))
   if (found.length === 0)
     throw new HoldfastError('SOURCE_UNFIT', 'Cannot restore in place: a Sentinel watches the live server, and does not say who it is', {
       next: 'stop the Sentinel, start the restore again, and start the Sentinel afterwards',
     })
-  return Promise.all(found.map(async (one) => ({ ...one, downAfterMs: await askPatience(server, one) })))
+  return Promise.all(found.map(async (one) => ({ ...one, downAfterMs: await readDownAfterMs(server, one) })))
 }
 
 /**
@@ -39,12 +39,12 @@ export async function sentinelsOf(server: Server, client: Client): Promise<Senti
  * another server, which results in two masters.
  * @throws SOURCE_UNFIT with the commands that pause the Sentinels.
  */
-export async function requireNoFailover(server: Server, client: Client): Promise<void> {
-  const awake = (await sentinelsOf(server, client)).filter(({ downAfterMs = 0 }) => downAfterMs < HOUR_MS)
+export async function requireNoFailover(server: RedisEndpoint, client: RedisClient): Promise<void> {
+  const awake = (await discoverSentinels(server, client)).filter(({ downAfterMs = 0 }) => downAfterMs < HOUR_MS)
   if (awake.length === 0) return
   const silent = awake.filter(({ downAfterMs }) => downAfterMs === undefined).map(({ host, port }) => `${host}:${port}`)
   const others = awake.filter(({ downAfterMs }) => downAfterMs !== undefined)
-  const commands = others.map((one) => commandFor(one, 24 * HOUR_MS)).join(' && ')
+  const commands = others.map((one) => buildDownAfterCommand(one, 24 * HOUR_MS)).join(' && ')
   const now = [...new Set(others.map(({ downAfterMs }) => downAfterMs))].join(', ')
   throw new HoldfastError(
     'SOURCE_UNFIT',
@@ -60,14 +60,14 @@ export async function requireNoFailover(server: Server, client: Client): Promise
 }
 
 /** Returns reminders to re-enable failover after the restore. */
-export const wakeNotes = (sentinels: readonly Sentinel[]): string[] =>
-  sentinels.map((one) => `Sentinel is still paused. Set your own value again, for example: ${commandFor(one, 30_000)}`)
+export const buildSentinelReminders = (sentinels: readonly Sentinel[]): string[] =>
+  sentinels.map((one) => `Sentinel is still paused. Set your own value again, for example: ${buildDownAfterCommand(one, 30_000)}`)
 
-const commandFor = ({ host, port, master }: Sentinel, ms: number): string =>
-  `redis-cli -h ${shellWord(host)} -p ${port} SENTINEL SET ${shellWord(master)} ${DOWN_AFTER} ${ms}`
+const buildDownAfterCommand = ({ host, port, master }: Sentinel, ms: number): string =>
+  `redis-cli -h ${quoteShellArg(host)} -p ${port} SENTINEL SET ${quoteShellArg(master)} ${DOWN_AFTER} ${ms}`
 
 /** Collects hello messages (`address,port,run id,epoch,master name,…`) until `count` Sentinels are found or 10 seconds pass. */
-async function hear(server: Server, many: number): Promise<Omit<Sentinel, 'downAfterMs'>[]> {
+async function collectHelloMessages(server: RedisEndpoint, count: number): Promise<Omit<Sentinel, 'downAfterMs'>[]> {
   const found = new Map<string, Omit<Sentinel, 'downAfterMs'>>()
   await withServer(server, async (client) => {
     client.on('message', (_channel, text: string) => {
@@ -75,14 +75,14 @@ async function hear(server: Server, many: number): Promise<Omit<Sentinel, 'downA
       found.set(id, { host, port, master })
     })
     await client.subscribe(HELLO)
-    await happens(async () => found.size >= many, { timeoutMs: 10_000, what: 'the Sentinels of the live server' })
+    await becomesTrue(async () => found.size >= count, { timeoutMs: 10_000, what: 'the Sentinels of the live server' })
   })
   return [...found.values()]
 }
 
-async function askPatience({ tls }: Server, { host, port, master }: Omit<Sentinel, 'downAfterMs'>): Promise<number | undefined> {
-  const place = { host, port: Number(port), ...(tls && { tls }) }
-  return withServer(place, async (sentinel) => {
+async function readDownAfterMs({ tls }: RedisEndpoint, { host, port, master }: Omit<Sentinel, 'downAfterMs'>): Promise<number | undefined> {
+  const endpoint = { host, port: Number(port), ...(tls && { tls }) }
+  return withServer(endpoint, async (sentinel) => {
     const facts = (await sentinel.call('SENTINEL', 'MASTER', master)) as string[]
     return Number(facts[facts.indexOf(DOWN_AFTER) + 1])
   }).catch(() => undefined)

@@ -2,50 +2,56 @@
 import { link } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Assertion, Inventory, Manifest } from '../../core/records.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
+import type { VerificationCheck, Inventory, Manifest } from '../../core/records.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import { checkRdb } from './check.ts'
 import type { RedisSourceConfig } from './config.ts'
-import type { Client } from './connect.ts'
+import type { RedisClient } from './connect.ts'
 import { compareInventories } from './facts.ts'
-import { rowsOf } from './graph-read.ts'
-import { inventoryOf } from './inventory.ts'
-import { databasesOf } from './restore.ts'
-import { makeScratch, rdbOf, resumeScratch, startScratch, withScratch, destroyScratch } from './scratch.ts'
-import { engineOf } from './versions.ts'
+import { queryRows } from './graph-read.ts'
+import { buildInventory } from './inventory.ts'
+import { getDatabaseCount } from './restore.ts'
+import { makeScratch, rdbPath, resumeScratch, startScratch, withScratch, destroyScratch } from './scratch.ts'
+import { readEngineLabel } from './versions.ts'
 
-export interface VerifyOptions {
+export interface RedisVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
 export async function verify(
   config: RedisSourceConfig,
   context: DriverContext,
   manifest: Manifest,
-  { dir }: Target,
-  { depth, assertions }: VerifyOptions,
-): Promise<Assertion[]> {
-  const started = await engineStarts(config, context, manifest, dir)
-  const checked = depth === 'full' ? [await rdbAssertion(config, context, manifest, dir)] : []
+  { dir }: RestoredInstance,
+  { depth, assertions }: RedisVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const started = await checkServerStarts(config, context, manifest, dir)
+  const checked = depth === 'full' ? [await checkRdbFile(config, context, manifest, dir)] : []
   if (!started.ok) return [started, ...checked]
-  const look = {
+  const inventoryOptions = {
     depth: depth === 'full' ? 'digests' : 'counts',
     signal: context.signal,
     onProgress: (phase: string) => context.onProgress({ phase }),
   } as const
-  const held = await withScratch(dir, async (client) => ({ found: await inventoryOf(client, look), engine: await engineOf(client) })).catch(
-    (error: unknown) => {
-      if (context.signal.aborted) throw error
-      return messageOf(error)
-    },
-  )
+  const held = await withScratch(dir, async (client) => ({
+    found: await buildInventory(client, inventoryOptions),
+    engine: await readEngineLabel(client),
+  })).catch((error: unknown) => {
+    if (context.signal.aborted) throw error
+    return messageOf(error)
+  })
   if (typeof held === 'string') return [started, ...checked, { name: 'contents', ok: false, expected: 'readable', actual: held }]
-  const expected = await expectedOf(config, context, manifest, { dir, depth, engine: held.engine })
-  return [started, ...checked, ...compareInventories(expected, held.found), ...(await userAssertions(dir, assertions))]
+  const expected = await getExpectedInventory(config, context, manifest, { dir, depth, engine: held.engine })
+  return [started, ...checked, ...compareInventories(expected, held.found), ...(await runUserChecks(dir, assertions))]
 }
 
-async function engineStarts(config: RedisSourceConfig, context: DriverContext, manifest: Manifest, dir: string): Promise<Assertion> {
+async function checkServerStarts(
+  config: RedisSourceConfig,
+  context: DriverContext,
+  manifest: Manifest,
+  dir: string,
+): Promise<VerificationCheck> {
   const expected = `loads what ${manifest.versions['redis'] ?? manifest.versions['valkey'] ?? 'the source'} has saved`
   try {
     await resumeScratch(config, dir, context.signal)
@@ -57,12 +63,17 @@ async function engineStarts(config: RedisSourceConfig, context: DriverContext, m
 }
 
 /** Runs `redis-check-rdb` on the restored file and compares its counts with the manifest. */
-async function rdbAssertion(config: RedisSourceConfig, context: DriverContext, manifest: Manifest, dir: string): Promise<Assertion> {
-  const words = ({ bytes, keys, expires }: { bytes?: unknown; keys?: unknown; expires?: unknown } = {}) =>
+async function checkRdbFile(
+  config: RedisSourceConfig,
+  context: DriverContext,
+  manifest: Manifest,
+  dir: string,
+): Promise<VerificationCheck> {
+  const describe = ({ bytes, keys, expires }: { bytes?: unknown; keys?: unknown; expires?: unknown } = {}) =>
     `${bytes} bytes, ${keys} keys, ${expires} of them end`
-  const expected = words(manifest.inventory?.['rdb'])
+  const expected = describe(manifest.inventory?.['rdb'])
   try {
-    const actual = words(await checkRdb(config.programs.checkRdb, rdbOf(dir), context.signal))
+    const actual = describe(await checkRdb(config.programs.checkRdb, rdbPath(dir), context.signal))
     return { name: 'redis-check-rdb', ok: actual === expected, expected, actual }
   } catch (error) {
     if (context.signal.aborted || (error instanceof HoldfastError && error.code === 'TOOL_MISSING')) throw error
@@ -74,54 +85,54 @@ async function rdbAssertion(config: RedisSourceConfig, context: DriverContext, m
  * Returns the expected inventory, normally from the manifest. Content digests are comparable only within one engine version. If the version
  * differs, or the backup did not load the RDB, the missing values come from loading the same file again.
  */
-export async function expectedOf(
+export async function getExpectedInventory(
   config: RedisSourceConfig,
   context: DriverContext,
   manifest: Manifest,
-  { dir, depth, engine }: { dir: string; depth: VerifyOptions['depth']; engine: string },
+  { dir, depth, engine }: { dir: string; depth: RedisVerifyOptions['depth']; engine: string },
 ): Promise<Inventory> {
   const { rdb: _, ...recorded } = manifest.inventory ?? {}
   const counts = Object.fromEntries(Object.entries(recorded).filter(([entry]) => depth === 'full' || entry !== 'content'))
   const known = recorded['functions'] !== undefined
   if (known && (depth === 'restore' || recorded['content']?.['engine'] === engine)) return counts
-  const loaded = await loadedAgain(config, context, manifest, dir, depth)
+  const loaded = await buildReferenceInventory(config, context, manifest, dir, depth)
   return known ? { ...counts, ...(loaded['content'] && { content: loaded['content'] }) } : loaded
 }
 
-async function loadedAgain(
+async function buildReferenceInventory(
   config: RedisSourceConfig,
   context: DriverContext,
   manifest: Manifest,
   dir: string,
-  depth: VerifyOptions['depth'],
+  depth: RedisVerifyOptions['depth'],
 ): Promise<Inventory> {
   const again = join(dir, 'again')
   await makeScratch(again)
   try {
-    await link(rdbOf(dir), rdbOf(again))
-    await startScratch({ config, dir: again, databases: databasesOf(manifest), tied: true, signal: context.signal })
+    await link(rdbPath(dir), rdbPath(again))
+    await startScratch({ config, dir: again, databases: getDatabaseCount(manifest), tied: true, signal: context.signal })
     return await withScratch(again, (client) =>
-      inventoryOf(client, { depth: depth === 'full' ? 'digests' : 'counts', signal: context.signal }),
+      buildInventory(client, { depth: depth === 'full' ? 'digests' : 'counts', signal: context.signal }),
     )
   } finally {
     await destroyScratch(again)
   }
 }
 
-async function userAssertions(dir: string, assertions: readonly UserAssertion[]): Promise<Assertion[]> {
-  const results: Assertion[] = []
+async function runUserChecks(dir: string, assertions: readonly UserDefinedCheck[]): Promise<VerificationCheck[]> {
+  const results: VerificationCheck[] = []
   for (const assertion of assertions) {
     const expected = 'cypher' in assertion ? 'true' : String(assertion['equals'])
-    const actual = await withScratch(dir, (client) => ask(client, assertion)).catch(messageOf)
+    const actual = await withScratch(dir, (client) => runUserQuery(client, assertion)).catch(messageOf)
     results.push({ name: assertion.name, ok: actual === expected, expected, actual })
   }
   return results
 }
 
-async function ask(client: Client, assertion: UserAssertion): Promise<string> {
+async function runUserQuery(client: RedisClient, assertion: UserDefinedCheck): Promise<string> {
   const db = Number(assertion['db'] ?? 0)
   if (assertion['cypher'] !== undefined) {
-    const rows = await rowsOf(client, { db, name: String(assertion['graph']) }, String(assertion['cypher']))
+    const rows = await queryRows(client, { db, name: String(assertion['graph']) }, String(assertion['cypher']))
     return rows.length === 1 && rows[0]?.length === 1 ? String(rows[0][0]?.[1]) : `${rows.length} rows instead of one boolean`
   }
   const [command = '', ...words] = assertion['command'] as string[]

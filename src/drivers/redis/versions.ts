@@ -1,12 +1,12 @@
 /** Versions of servers, programs and modules, compared. */
 import { HoldfastError } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import { type Client, infoOf } from './connect.ts'
+import { type RedisClient, readInfo } from './connect.ts'
 
 /** Name of the FalkorDB module in `MODULE LIST`. */
 export const GRAPH_MODULE = 'graph'
 
-export interface Engine {
+export interface RedisEngine {
   name: 'redis' | 'valkey'
   version: string
 }
@@ -15,17 +15,17 @@ export interface Engine {
  * Identifies the engine from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old clients, and its real version in
  * `valkey_version`.
  */
-export const engineIn = ({ valkey_version: valkey, redis_version: redis = '' }: Record<string, string>): Engine =>
+export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: Record<string, string>): RedisEngine =>
   valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
 
 /** Returns a label such as `7.0.15` or `valkey 8.1.1`. Content digests are comparable if the labels are equal. */
-export async function engineOf(client: Client): Promise<string> {
-  const { name, version } = engineIn(await infoOf(client, 'server'))
+export async function readEngineLabel(client: RedisClient): Promise<string> {
+  const { name, version } = parseEngine(await readInfo(client, 'server'))
   return name === 'redis' ? version : `${name} ${version}`
 }
 
 /** Identifies a program's engine and version from its `--version` output. */
-export async function programEngine(program: string, signal?: AbortSignal): Promise<Engine> {
+export async function programEngine(program: string, signal?: AbortSignal): Promise<RedisEngine> {
   const { stdout } = await run({ program, args: ['--version'] }, { signal })
   const version = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout)?.[1]
   if (!version)
@@ -57,10 +57,10 @@ export function compareVersions(a: string, b: string): number {
 }
 
 /** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
-export const series = (version: string): string => version.split('.').slice(0, 2).join('.')
+export const getReleaseSeries = (version: string): string => version.split('.').slice(0, 2).join('.')
 
 /** Returns the versions of the loaded modules by name, excluding built-in modules. */
-export async function modulesOf(client: Client): Promise<Record<string, string>> {
+export async function listModules(client: RedisClient): Promise<Record<string, string>> {
   const rows = ((await client.call('MODULE', 'LIST')) as unknown[][]).map((row) => {
     const field = (name: string) => String(row[row.indexOf(name) + 1] ?? '')
     return { name: field('name'), version: field('ver'), path: field('path') }

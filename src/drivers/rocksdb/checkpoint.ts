@@ -8,16 +8,16 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { PointKind } from '../../core/ids.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import type { CaptureRequest, DriverContext, Snapshot } from '../driver.ts'
+import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { filesOf, noFolder } from './files.ts'
-import { holdersOf } from './holders.ts'
-import { ldb, saidBy } from './ldb.ts'
-import { exists, pointFolder, shareFiles, statOf } from './places.ts'
+import { listStoreFiles, missingDirectoryError } from './files.ts'
+import { findLockHolders } from './holders.ts'
+import { runLdb, summarizeOutput } from './ldb.ts'
+import { exists, getCheckpointDir, cloneStoreFiles, statIfExists } from './places.ts'
 import { countUnflushed, requireUnflushed, type UnflushedWrites } from './unflushed.ts'
 import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 
-export interface Origin {
+export interface RocksdbDriverOptions {
   config: RocksdbSourceConfig
   /** The name of the source. */
   source: string
@@ -29,55 +29,64 @@ export interface Origin {
  * Creates the checkpoint for a recovery point, or reuses the checkpoint of an earlier attempt. The directory is renamed to its final path
  * only when it is complete.
  */
-export async function makeCheckpoint(origin: Origin, context: DriverContext, { id, kind, attempt }: CaptureRequest): Promise<Snapshot> {
+export async function makeCheckpoint(
+  options: RocksdbDriverOptions,
+  context: DriverContext,
+  { id, kind, attempt }: BackupRequest,
+): Promise<SnapshotHandle> {
   context.onProgress({ phase: 'checkpoint' })
-  const folder = pointFolder(origin.config, origin.source, id)
-  const whole = join(folder, 'whole')
-  const walDir = await separateWalDir(origin.config.path)
-  const snapshot = { checkpoint: whole, ...(walDir !== undefined && { walDir }) }
-  if (!(await exists(whole))) {
-    const making = join(folder, `making-${attempt}`)
-    await rm(making, { recursive: true, force: true })
+  const folder = getCheckpointDir(options.config, options.source, id)
+  const finalDir = join(folder, 'whole')
+  const walDir = await separateWalDir(options.config.path)
+  const snapshot = { checkpoint: finalDir, ...(walDir !== undefined && { walDir }) }
+  if (!(await exists(finalDir))) {
+    const attemptDir = join(folder, `making-${attempt}`)
+    await rm(attemptDir, { recursive: true, force: true })
     await mkdir(folder, { recursive: true, mode: 0o700 })
-    const at = await fill(origin, context, making, kind)
+    const at = await writeCheckpoint(options, context, attemptDir, kind)
     // A stale attempt may have finished first. Its checkpoint is also consistent, so keep it.
-    await rename(making, whole).catch((error: NodeJS.ErrnoException) => {
+    await rename(attemptDir, finalDir).catch((error: NodeJS.ErrnoException) => {
       if (error.code !== 'ENOTEMPTY' && error.code !== 'EEXIST') throw error
     })
     return { ...snapshot, ...at }
   }
-  return { ...snapshot, at: (await stat(whole)).mtime.toISOString() }
+  return { ...snapshot, at: (await stat(finalDir)).mtime.toISOString() }
 }
 
-async function fill(
-  origin: Origin,
+async function writeCheckpoint(
+  options: RocksdbDriverOptions,
   context: DriverContext,
   into: string,
   kind: PointKind,
 ): Promise<{ at: string; asItIs?: true; uncompared?: true }> {
-  const { config } = origin
+  const { config } = options
   const at = new Date().toISOString()
   try {
-    if (!config.checkpoint) return (await byLdb(origin, context, into)).compared ? { at } : { at, uncompared: true }
-    await byOwnCall(config.checkpoint.command, config, context, into)
+    if (!config.checkpoint) return (await checkpointWithLdb(options, context, into)).compared ? { at } : { at, uncompared: true }
+    await checkpointWithCommand(config.checkpoint.command, config, context, into)
     return { at }
   } catch (error) {
     // A safety backup must also work for a corrupt store, so fall back to copying its files, provided that no process has it open.
-    if (kind !== 'pre_restore' || context.signal.aborted || (await holdersOf(config.path)).length > 0) throw error
-    await asItIs(config.path, into)
+    if (kind !== 'pre_restore' || context.signal.aborted || (await findLockHolders(config.path)).length > 0) throw error
+    await copyRawFiles(config.path, into)
     return { at, asItIs: true }
   }
 }
 
-async function byOwnCall(command: readonly string[], config: RocksdbSourceConfig, { signal }: DriverContext, into: string): Promise<void> {
+async function checkpointWithCommand(
+  command: readonly string[],
+  config: RocksdbSourceConfig,
+  { signal }: DriverContext,
+  into: string,
+): Promise<void> {
   const { path } = config
   const baseline = await readBaseline(config, signal)
   const [program = '', ...args] = command.map((word) => word.replaceAll('{path}', path).replaceAll('{checkpoint}', into))
   await run({ program, args }, { signal })
-  if (!(await exists(join(into, 'CURRENT')))) throw noFolder(into)
+  if (!(await exists(join(into, 'CURRENT')))) throw missingDirectoryError(into)
   await copyOptions(into, into)
   // The store's own checkpoint usually flushes, which changes the MANIFEST and moves the counted writes into SST files.
-  if (baseline && baseline.manifest === (await manifestState(path)))
+  if (baseline && baseline.manifest === (await readManifestState(path)))
     await requireUnflushed({ program: config.programs.ldb, db: into, signal }, path, baseline.writes)
 }
 
@@ -91,7 +100,7 @@ interface Baseline {
 async function readBaseline({ path, programs, openCheck }: RocksdbSourceConfig, signal: AbortSignal): Promise<Baseline | undefined> {
   if (openCheck !== 'ldb') return undefined
   try {
-    return { manifest: await manifestState(path), writes: await countUnflushed({ program: programs.ldb, db: path, signal }) }
+    return { manifest: await readManifestState(path), writes: await countUnflushed({ program: programs.ldb, db: path, signal }) }
   } catch (error) {
     if (error instanceof HoldfastError && ['INTEGRITY', 'SOURCE_UNFIT'].includes(error.code)) return undefined
     throw error
@@ -108,40 +117,49 @@ const COMPARISON_ATTEMPTS = 3
  * whose data is now in an SST file that `ldb` does not know about. The checkpoint would then lack data and still open without an error.
  * RocksDB records every flush and compaction in the MANIFEST before it deletes files, so an unchanged MANIFEST rules this out.
  */
-async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, into: string): Promise<{ compared: boolean }> {
+async function checkpointWithLdb(
+  { config, steadyMs }: RocksdbDriverOptions,
+  { signal }: DriverContext,
+  into: string,
+): Promise<{ compared: boolean }> {
   const { path, programs } = config
   await requireWalDir(path)
   let compared = false
   let attempts = 0
   const secondary = `${into}-secondary`
-  const steady = async (): Promise<boolean> => {
+  const attemptCheckpoint = async (): Promise<boolean> => {
     await Promise.all([into, `${into}.tmp`, secondary].map((folder) => rm(folder, { recursive: true, force: true })))
     const baseline = await readBaseline(config, signal)
-    const before = await manifestState(path)
-    const made = await ldb({ program: programs.ldb, db: path, signal }, [
+    const before = await readManifestState(path)
+    const result = await runLdb({ program: programs.ldb, db: path, signal }, [
       `--secondary_path=${secondary}`,
       'checkpoint',
       `--checkpoint_dir=${into}`,
     ])
-    if (made.exitCode === 0) {
+    if (result.exitCode === 0) {
       // A checkpoint from a secondary instance has no OPTIONS file, and in RocksDB 9 no WAL either.
       await copyWal(path, into)
       await copyOptions(path, into)
     }
-    const unmoved = before !== undefined && before === (await manifestState(path))
-    if (unmoved && made.exitCode !== 0)
-      throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: ldb made no checkpoint: ${saidBy(made)}`, {
+    const isUnchanged = before !== undefined && before === (await readManifestState(path))
+    if (isUnchanged && result.exitCode !== 0)
+      throw new HoldfastError('SOURCE_UNFIT', `Cannot back up ${path}: ldb made no checkpoint: ${summarizeOutput(result)}`, {
         object: path,
         next: 'run holdfast doctor, which checks the version of ldb. For a custom comparator or merge operator, set checkpoint.command',
       })
-    if (!unmoved) return false
+    if (!isUnchanged) return false
     if (!baseline || baseline.manifest !== before) return config.openCheck !== 'ldb' || ++attempts >= COMPARISON_ATTEMPTS
     await requireUnflushed({ program: programs.ldb, db: into, signal }, path, baseline.writes)
     compared = true
     return true
   }
   try {
-    await until(steady, { timeoutMs: steadyMs, everyMs: 200, what: `a moment in which ${path} neither flushes nor compacts`, signal })
+    await until(attemptCheckpoint, {
+      timeoutMs: steadyMs,
+      everyMs: 200,
+      what: `a moment in which ${path} neither flushes nor compacts`,
+      signal,
+    })
     return { compared }
   } catch (error) {
     if (!(error instanceof HoldfastError) || error.code !== 'PROCESS_TIMEOUT') throw error
@@ -160,21 +178,21 @@ async function byLdb({ config, steadyMs }: Origin, { signal }: DriverContext, in
 }
 
 /** Returns the name and size of the current MANIFEST, or undefined if it was just replaced. */
-async function manifestState(path: string): Promise<string | undefined> {
+async function readManifestState(path: string): Promise<string | undefined> {
   const name = (await readFile(join(path, 'CURRENT'), 'utf8').catch(() => '')).trim()
   // RocksDB replaces CURRENT atomically, so it always exists in a valid store.
   if (name === '') throw new HoldfastError('SOURCE_UNFIT', `${path} is not a RocksDB database: it has no file CURRENT`, { object: path })
-  const size = (await statOf(join(path, name)))?.size
+  const size = (await statIfExists(join(path, name)))?.size
   return size === undefined ? undefined : `${name} ${size}`
 }
 
 /** The lock file and info logs, which belong to the process that opens the store and are not copied. */
-const OF_THE_OPENER = /^(LOCK|LOG(\.old\..*)?)$/
+const RUNTIME_FILES = /^(LOCK|LOG(\.old\..*)?)$/
 
-async function asItIs(path: string, into: string): Promise<void> {
+async function copyRawFiles(path: string, into: string): Promise<void> {
   await rm(into, { recursive: true, force: true })
-  const names = (await filesOf(path)).map(({ name }) => name).filter((name) => !OF_THE_OPENER.test(name))
-  await shareFiles(names, path, into)
+  const names = (await listStoreFiles(path)).map(({ name }) => name).filter((name) => !RUNTIME_FILES.test(name))
+  await cloneStoreFiles(names, path, into)
   await copyWal(path, into)
   await copyOptions(path, into)
 }

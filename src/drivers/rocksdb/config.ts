@@ -1,35 +1,35 @@
 /** Configuration schema of the `rocksdb` driver. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
-import { retention, usualRetention } from '../../config/schema/retention.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
+import { retention, getDefaultRetention } from '../../config/schema/retention.ts'
 import { command, duration, taskHost } from '../../config/schema/values.ts'
 
-const get = z.strictObject({
-  name: assertionName,
+const keyCheck = z.strictObject({
+  name: checkNameSchema,
   get: z.string().describe('key, as text or as 0x and hexadecimal digits'),
   equals: z.string().describe('expected value, written in the same way'),
   columnFamily: z.string().default('default'),
 })
-const ask = z.strictObject({
-  name: assertionName,
+const commandCheck = z.strictObject({
+  name: checkNameSchema,
   run: command.describe('command with exit code 0 if all is well; {path} is a copy that it may change'),
 })
 
 /** Schema of a source with `driver: rocksdb`, which backs up a RocksDB directory through checkpoints. */
 export const rocksdbSource = z.strictObject({
   driver: z.literal('rocksdb'),
-  ...everySource,
+  ...commonSourceFields,
   host: taskHost,
   path: z
     .string()
     .regex(/^\/.*[^/]$/, 'write the full path, like /srv/store/data')
     .describe('folder of the database'),
-  schedules: schedulesOf('scheduled', 'incremental'),
-  verify: verifyWith(z.union([get, ask])),
-  retention: retention.prefault(usualRetention('rocksdb')),
-  autoVerify: everySource.autoVerify.default(true),
+  schedules: buildSchedulesSchema('scheduled', 'incremental'),
+  verify: buildVerifySchema(z.union([keyCheck, commandCheck])),
+  retention: retention.prefault(getDefaultRetention('rocksdb')),
+  autoVerify: commonSourceFields.autoVerify.default(true),
   freshness: duration.default('48h').describe('holdfast status warns if the newest backup is older'),
-  sizeLimit: everySource.sizeLimit.default('100GB'),
+  sizeLimit: commonSourceFields.sizeLimit.default('100GB'),
   checkpoint: z
     .strictObject({
       command: command.describe("the store's own command that writes a checkpoint of {path} to the new folder {checkpoint}"),

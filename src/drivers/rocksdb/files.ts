@@ -4,12 +4,12 @@ import { join, relative } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 
-export interface FoundFile {
+export interface RocksdbFile {
   /** Path relative to the directory. */
   name: string
   bytes: number
 }
-export interface DigestedFile extends FoundFile {
+export interface HashedRocksdbFile extends RocksdbFile {
   blake3: string
 }
 
@@ -17,11 +17,11 @@ export interface DigestedFile extends FoundFile {
  * Lists all files recursively, sorted by name in byte order. Throws SOURCE_UNFIT for a symbolic link or special file, because its data
  * would not be in the backup.
  */
-export async function filesOf(folder: string): Promise<FoundFile[]> {
+export async function listStoreFiles(folder: string): Promise<RocksdbFile[]> {
   const entries = await readdir(folder, { recursive: true, withFileTypes: true }).catch((error: NodeJS.ErrnoException) => {
-    throw ['ENOENT', 'ENOTDIR'].includes(error.code ?? '') ? noFolder(folder) : error
+    throw ['ENOENT', 'ENOTDIR'].includes(error.code ?? '') ? missingDirectoryError(folder) : error
   })
-  const found: FoundFile[] = []
+  const found: RocksdbFile[] = []
   for (const entry of entries) {
     const path = join(entry.parentPath, entry.name)
     if (entry.isDirectory()) continue
@@ -32,20 +32,20 @@ export async function filesOf(folder: string): Promise<FoundFile[]> {
       })
     found.push({ name: relative(folder, path), bytes: (await stat(path)).size })
   }
-  return found.sort(byName)
+  return found.sort(compareByName)
 }
 
-export function noFolder(folder: string): HoldfastError {
+export function missingDirectoryError(folder: string): HoldfastError {
   return new HoldfastError('NOT_FOUND', `Backup directory not found: ${folder}`, { object: folder, next: 'start it again' })
 }
 
-const byName = (a: FoundFile, b: FoundFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
+const compareByName = (a: RocksdbFile, b: RocksdbFile) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name))
 
 /** Returns the BLAKE3 hash of the `b3sum` output for the files, in the given order. It can be reproduced with `b3sum * | b3sum`. */
-export function wholeDigest(files: readonly Pick<DigestedFile, 'name' | 'blake3'>[]): string {
+export function computeDirectoryDigest(files: readonly Pick<HashedRocksdbFile, 'name' | 'blake3'>[]): string {
   const hasher = new Blake3Hasher()
   for (const { name, blake3 } of files) hasher.update(Buffer.from(`${blake3}  ${name}\n`))
   return hasher.digest('hex')
 }
 
-export const bytesOfAll = (files: readonly FoundFile[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)
+export const sumFileSizes = (files: readonly RocksdbFile[]): number => files.reduce((sum, { bytes }) => sum + bytes, 0)

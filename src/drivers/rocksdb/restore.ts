@@ -4,57 +4,57 @@ import { basename, dirname, join, normalize } from 'node:path'
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../storage/durable.ts'
-import { inOrder } from '../common/in-order.ts'
+import { mapOrdered } from '../common/in-order.ts'
 import { syncFileSystem } from '../common/sync-file-system.ts'
-import type { ArtifactSource, DriverContext, Restored, RestoreChoice } from '../driver.ts'
+import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { copyIn, exists, makeScratch, removeScratch, statOf } from './places.ts'
+import { getScratchStorePath, exists, makeScratch, removeScratch, statIfExists } from './places.ts'
 
 export async function restore(
   config: RocksdbSourceConfig,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, choice }: { dir: string; choice?: RestoreChoice },
-): Promise<Restored> {
+  { dir, choice }: { dir: string; choice?: DriverRestoreOptions },
+): Promise<RestoreOutput> {
   const into = choice?.into
-  if (into !== undefined) await requireFree(into)
-  await destroy(dir)
+  if (into !== undefined) await requireEmptyDestination(into)
+  await destroyInstance(dir)
   await makeScratch(dir)
   try {
-    const copy = into === undefined ? copyIn(dir) : await besides(dir, into)
-    await fillFolder(copy, context, manifest, source)
+    const copy = into === undefined ? getScratchStorePath(dir) : await prepareStagingPath(dir, into)
+    await downloadStore(copy, context, manifest, source)
     if (into !== undefined) {
       await syncFileSystem(copy)
       await renameDurably(copy, into)
     }
-    const place = into ?? copy
-    const connect = `${config.programs.ldb} --db=${shellWord(place)} scan --max_keys=10`
+    const storePath = into ?? copy
+    const connect = `${config.programs.ldb} --db=${quoteShellArg(storePath)} scan --max_keys=10`
     return {
-      target: { kind: into === undefined ? 'scratch' : 'beside', dir, connection: place, database: place, connect },
+      target: { kind: into === undefined ? 'scratch' : 'beside', dir, connection: storePath, database: storePath, connect },
       bytes: manifest.sizeBytes,
     }
   } catch (error) {
-    await destroy(dir)
+    await destroyInstance(dir)
     throw error
   }
 }
 
 /** Files are downloaded concurrently, because most are small and repository latency dominates. */
-const AT_ONCE = { width: 4, weight: () => 1, most: Infinity }
+const DOWNLOAD_LIMITS = { width: 4, weight: () => 1, most: Infinity }
 
 /** Creates `folder` with mode 0700 and downloads all files of the recovery point into it. */
-export async function fillFolder(folder: string, context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<void> {
+export async function downloadStore(folder: string, context: DriverContext, manifest: Manifest, source: ArtifactSource): Promise<void> {
   await mkdir(folder, { mode: 0o700 })
   await requireSpace(folder, manifest.sizeBytes)
   let bytes = 0
   let parts = 0
-  const fetched = inOrder(Readable.from(manifest.artifacts), AT_ONCE, async (artifact: Artifact) => {
+  const fetched = mapOrdered(Readable.from(manifest.artifacts), DOWNLOAD_LIMITS, async (artifact: Artifact) => {
     context.onProgress({ phase: 'restore', parts: parts++, bytes, totalBytes: manifest.sizeBytes })
     if (context.signal.aborted) throw new HoldfastError('CANCELLED', `the restore into ${folder} was cancelled`, { object: folder })
-    const path = join(folder, inside(artifact.part))
+    const path = join(folder, toSafeRelativePath(artifact.part))
     await mkdir(dirname(path), { recursive: true, mode: 0o700 })
     await source.toFile(artifact, path)
     return artifact.plainBytes ?? 0
@@ -63,7 +63,7 @@ export async function fillFolder(folder: string, context: DriverContext, manifes
 }
 
 /** Normalizes a part name. Throws INTEGRITY if it would escape the destination directory. */
-function inside(part: string): string {
+function toSafeRelativePath(part: string): string {
   const name = normalize(part)
   if (!name.startsWith('/') && !name.startsWith('..')) return name
   throw new HoldfastError('INTEGRITY', `the part ${part} is outside the folder`, { object: part })
@@ -81,8 +81,8 @@ export async function requireSpace(folder: string, need: number): Promise<void> 
   )
 }
 
-async function requireFree(into: string): Promise<void> {
-  const found = await statOf(into)
+async function requireEmptyDestination(into: string): Promise<void> {
+  const found = await statIfExists(into)
   if (found === undefined || (found.isDirectory() && (await readdir(into)).length === 0)) return
   throw new HoldfastError('INPUT_INVALID', `Cannot restore into ${into}: it is not empty`, {
     object: into,
@@ -91,19 +91,19 @@ async function requireFree(into: string): Promise<void> {
 }
 
 /** A file in the scratch directory that records the staging path, so that cleanup removes the staging directory too. */
-const NOTE = 'filling'
+const STAGING_PATH_FILE = 'filling'
 
-async function besides(dir: string, into: string): Promise<string> {
-  const filling = `${into}.${basename(dir)}`
-  await writeFile(join(dir, NOTE), filling)
+async function prepareStagingPath(dir: string, into: string): Promise<string> {
+  const stagingDir = `${into}.${basename(dir)}`
+  await writeFile(join(dir, STAGING_PATH_FILE), stagingDir)
   await mkdir(dirname(into), { recursive: true })
-  await rm(filling, { recursive: true, force: true })
-  return filling
+  await rm(stagingDir, { recursive: true, force: true })
+  return stagingDir
 }
 
 /** Removes the scratch and staging directories. A store that was already renamed to its `--into` destination is kept. */
-export async function destroy(dir: string): Promise<void> {
-  const note = join(dir, NOTE)
-  if (await exists(note)) await rm(await readFile(note, 'utf8'), { recursive: true, force: true })
+export async function destroyInstance(dir: string): Promise<void> {
+  const pathFile = join(dir, STAGING_PATH_FILE)
+  if (await exists(pathFile)) await rm(await readFile(pathFile, 'utf8'), { recursive: true, force: true })
   await removeScratch(dir)
 }

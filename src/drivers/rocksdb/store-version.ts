@@ -1,31 +1,34 @@
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { Preflight } from '../driver.ts'
+import type { PreflightResult } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
 
 /** Prevents a hanging version command from blocking the backup. */
-const ANSWER_MS = 30_000
-const LONGEST = 200
+const VERSION_TIMEOUT_MS = 30_000
+const MAX_VERSION_LENGTH = 200
 
-type Asked = Pick<Preflight, 'versions' | 'findings'>
+type StoreVersionResult = Pick<PreflightResult, 'versions' | 'findings'>
 
 /**
  * Runs `storeVersion.command`, if configured, to get the version of the application that owns the store. A failure causes a warning and
  * does not stop the backup.
  */
-export async function storeVersion({ storeVersion: asked, path }: RocksdbSourceConfig, signal: AbortSignal): Promise<Asked> {
-  if (!asked) return { versions: {}, findings: [] }
-  const [program = '', ...args] = asked.command.map((word) => word.replaceAll('{path}', path))
+export async function readStoreVersion(
+  { storeVersion: setting, path }: RocksdbSourceConfig,
+  signal: AbortSignal,
+): Promise<StoreVersionResult> {
+  if (!setting) return { versions: {}, findings: [] }
+  const [program = '', ...args] = setting.command.map((word) => word.replaceAll('{path}', path))
   try {
-    const { stdout } = await run({ program, args }, { signal, timeoutMs: ANSWER_MS })
-    const version = versionIn(stdout)
+    const { stdout } = await run({ program, args }, { signal, timeoutMs: VERSION_TIMEOUT_MS })
+    const version = parseVersion(stdout)
     if (version === undefined)
       throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of the store: ${program} printed nothing`, { object: program })
-    return { versions: { [asked.name]: version }, findings: [] }
+    return { versions: { [setting.name]: version }, findings: [] }
   } catch (error) {
     if (signal.aborted) throw error
     const finding = {
-      name: `version of ${asked.name}`,
+      name: `version of ${setting.name}`,
       ok: false,
       required: false,
       detail: `unknown: ${messageOf(error)}`,
@@ -36,10 +39,10 @@ export async function storeVersion({ storeVersion: asked, path }: RocksdbSourceC
 }
 
 /** Extracts `0.1.0` from a first line like `meridian 0.1.0 (4f1d2c)`. Returns the whole line if it has no version number. */
-function versionIn(said: string): string | undefined {
-  const line = said
+function parseVersion(output: string): string | undefined {
+  const line = output
     .split('\n')
     .map((one) => one.trim())
     .find(Boolean)
-  return (/(?<![\w.])v?(\d+(?:\.\d+)+[\w.+-]*)/.exec(line ?? '')?.[1] ?? line)?.slice(0, LONGEST)
+  return (/(?<![\w.])v?(\d+(?:\.\d+)+[\w.+-]*)/.exec(line ?? '')?.[1] ?? line)?.slice(0, MAX_VERSION_LENGTH)
 }

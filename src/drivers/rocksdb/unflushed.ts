@@ -1,5 +1,5 @@
 import { HoldfastError } from '../../core/errors.ts'
-import { columnFamiliesOf, type Ldb, numericProperty } from './ldb.ts'
+import { listColumnFamilies, type LdbTarget, readNumericProperty } from './ldb.ts'
 
 /**
  * Number of writes (puts, deletes and merges) that exist only in the WAL, by column family.
@@ -10,14 +10,15 @@ import { columnFamiliesOf, type Ldb, numericProperty } from './ldb.ts'
 export type UnflushedWrites = ReadonlyMap<string, number>
 
 /** Opens the database read-only, which replays its WAL into memtables. Throws INTEGRITY if `ldb` cannot open it. */
-export async function countUnflushed(on: Ldb): Promise<UnflushedWrites> {
+export async function countUnflushed(target: LdbTarget): Promise<UnflushedWrites> {
   const counts = new Map<string, number>()
-  for (const family of await columnFamiliesOf(on)) counts.set(family, await numericProperty(on, family, 'num-entries-active-mem-table'))
+  for (const family of await listColumnFamilies(target))
+    counts.set(family, await readNumericProperty(target, family, 'num-entries-active-mem-table'))
   return counts
 }
 
 /** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source `path` before it was taken. */
-export async function requireUnflushed(checkpoint: Ldb, path: string, expected: UnflushedWrites): Promise<void> {
+export async function requireUnflushed(checkpoint: LdbTarget, path: string, expected: UnflushedWrites): Promise<void> {
   const found = await countUnflushed(checkpoint)
   const missing = [...expected]
     .filter(([family, writes]) => (found.get(family) ?? -1) < writes)

@@ -9,7 +9,7 @@ const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/
 
 /** Names of the files in `folder` that match `pattern`, highest file number first. Empty if the folder does not exist. */
-async function newestFirst(folder: string, pattern: RegExp): Promise<string[]> {
+async function listNewestFirst(folder: string, pattern: RegExp): Promise<string[]> {
   const names = (await unlessMissing(readdir(folder))) ?? []
   const number = (name: string) => Number(pattern.exec(name)?.[1])
   return names.filter((name) => pattern.test(name)).sort((a, b) => number(b) - number(a))
@@ -24,11 +24,11 @@ function unlessMissing<T>(operation: Promise<T>): Promise<T | undefined> {
 
 /** The current OPTIONS file of the database in `folder`, or undefined if it has none. */
 async function readOptions(folder: string): Promise<{ name: string; text: string } | undefined> {
-  const [name] = await newestFirst(folder, OPTIONS_FILE)
+  const [name] = await listNewestFirst(folder, OPTIONS_FILE)
   if (name === undefined) return undefined
   const text = await unlessMissing(readFile(join(folder, name), 'latin1'))
   // RocksDB deletes old OPTIONS files after it writes a new one.
-  if (text === undefined && (await newestFirst(folder, OPTIONS_FILE))[0] !== name) return readOptions(folder)
+  if (text === undefined && (await listNewestFirst(folder, OPTIONS_FILE))[0] !== name) return readOptions(folder)
   return text === undefined ? undefined : { name, text }
 }
 
@@ -45,7 +45,7 @@ export async function separateWalDir(path: string): Promise<string | undefined> 
   if (walDir === undefined) return undefined
   if (isAbsolute(walDir) && (await exists(walDir))) return (await realpath(walDir)) === (await realpath(path)) ? undefined : walDir
   // Old versions record the database folder itself, under the name that the application used, for example inside a container.
-  return (await newestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
+  return (await listNewestFirst(path, WAL_FILE)).length > 0 ? undefined : walDir
 }
 
 /** Throws SOURCE_UNFIT if the database has a separate `wal_dir` that this worker cannot find. */
@@ -66,7 +66,7 @@ export async function requireWalDir(path: string): Promise<void> {
 export async function copyWal(path: string, checkpoint: string): Promise<void> {
   const walDir = (await separateWalDir(path)) ?? path
   // Newest first: a file is complete once its successor has data, so the copy is a prefix of the log without gaps.
-  for (const name of await newestFirst(walDir, WAL_FILE)) {
+  for (const name of await listNewestFirst(walDir, WAL_FILE)) {
     // An existing file may be a hard link to the source's file, and must not be overwritten in place.
     await rm(join(checkpoint, name), { force: true })
     // A file can only disappear after a flush, which the caller detects in the MANIFEST.

@@ -5,12 +5,12 @@
  */
 import { Readable } from 'node:stream'
 import { Writer } from 'protobufjs'
-import { digestOf } from '../../catalog/canonical.ts'
+import { blake3Hex } from '../../catalog/canonical.ts'
 import type { Artifact } from '../../core/records.ts'
 import type { ArtifactSink } from '../driver.ts'
 import type { FetchedHistory } from './history.ts'
-import { timeText } from '../../temporal/messages.ts'
-import { type BundleRecord, bundlePart, type Group, type IndexLine, indexPart, ROLES } from './records.ts'
+import { formatProtoTimestamp } from '../../temporal/messages.ts'
+import { type BundleRecord, bundlePart, type RunGroup, type BundleIndexLine, indexPart, BUNDLE_ROLES } from './records.ts'
 
 export interface BundleLimits {
   histories: number
@@ -25,7 +25,7 @@ export interface StoredBundles {
 /** Stores all histories in bundles numbered from `from`. Reads at most one bundle ahead. */
 export async function storeBundles(
   sink: ArtifactSink,
-  group: Group,
+  group: RunGroup,
   histories: AsyncGenerator<FetchedHistory>,
   limits: BundleLimits,
   from: number,
@@ -36,29 +36,29 @@ export async function storeBundles(
       const next = await histories.next()
       if (next.done) return stored
       const part = bundlePart(group, number)
-      const lines: IndexLine[] = []
-      const stream = Readable.from(delimited(next.value, histories, limits, lines), { objectMode: false })
-      stored.artifacts.push(await sink.storeStream({ part, role: ROLES.bundle, required: true, stream }))
+      const lines: BundleIndexLine[] = []
+      const stream = Readable.from(encodeBundle(next.value, histories, limits, lines), { objectMode: false })
+      stored.artifacts.push(await sink.storeStream({ part, role: BUNDLE_ROLES.bundle, required: true, stream }))
       const index = Buffer.from(lines.map((line) => `${JSON.stringify(line)}\n`).join(''))
-      stored.artifacts.push(await sink.storeBytes({ part: indexPart(part), role: ROLES.index, required: true, bytes: index }))
-      stored.bundles[part] = recordOf(group, lines, digestOf(index))
+      stored.artifacts.push(await sink.storeBytes({ part: indexPart(part), role: BUNDLE_ROLES.index, required: true, bytes: index }))
+      stored.bundles[part] = summarizeBundle(group, lines, blake3Hex(index))
     }
   } finally {
     await histories.return(undefined)
   }
 }
 
-async function* delimited(
+async function* encodeBundle(
   first: FetchedHistory,
   rest: AsyncGenerator<FetchedHistory>,
   limits: BundleLimits,
-  lines: IndexLine[],
+  lines: BundleIndexLine[],
 ): AsyncGenerator<Buffer> {
   let bytes = 0
   for (let history: FetchedHistory | undefined = first; history; ) {
     yield Buffer.from(Writer.create().uint32(history.bytes.length).finish())
     yield history.bytes
-    lines.push(lineOf(history))
+    lines.push(toIndexLine(history))
     bytes += history.bytes.length
     if (lines.length >= limits.histories || bytes >= limits.bytes) return
     const next: IteratorResult<FetchedHistory> = await rest.next()
@@ -66,8 +66,8 @@ async function* delimited(
   }
 }
 
-function lineOf({ info, bytes, events, status }: FetchedHistory): IndexLine {
-  const [start, close] = [timeText(info.startTime), timeText(info.closeTime)]
+function toIndexLine({ info, bytes, events, status }: FetchedHistory): BundleIndexLine {
+  const [start, close] = [formatProtoTimestamp(info.startTime), formatProtoTimestamp(info.closeTime)]
   return {
     workflowId: info.execution?.workflowId ?? '',
     runId: info.execution?.runId ?? '',
@@ -78,11 +78,11 @@ function lineOf({ info, bytes, events, status }: FetchedHistory): IndexLine {
     ...(close !== undefined && { close }),
     events,
     bytes: bytes.length,
-    blake3: digestOf(bytes),
+    blake3: blake3Hex(bytes),
   }
 }
 
-export function recordOf(group: Group, lines: readonly IndexLine[], index: string): BundleRecord {
+export function summarizeBundle(group: RunGroup, lines: readonly BundleIndexLine[], index: string): BundleRecord {
   const statuses: Record<string, number> = {}
   for (const { status } of lines) statuses[status] = (statuses[status] ?? 0) + 1
   return { group, histories: lines.length, events: lines.reduce((sum, { events }) => sum + events, 0), statuses, index }

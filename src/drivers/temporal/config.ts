@@ -1,12 +1,12 @@
 /** The configuration schema of a Temporal namespace source. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const WORKFLOW_STATUS = ['Running', 'Completed', 'Failed', 'Canceled', 'Terminated', 'ContinuedAsNew', 'TimedOut'] as const
 
-const replay = z.strictObject({
-  name: assertionName,
+const replayCheck = z.strictObject({
+  name: checkNameSchema,
   replay: z
     .strictObject({
       workflowsPath: z.string().startsWith('/').describe('file with the workflows, as their worker loads it'),
@@ -15,18 +15,18 @@ const replay = z.strictObject({
     })
     .describe('replay backed-up histories with this code, to find changes that break running workflows'),
 })
-const runs = z.strictObject({
-  name: assertionName,
+const runCountCheck = z.strictObject({
+  name: checkNameSchema,
   runs: z.string().describe('workflow type to count'),
   status: z.enum(WORKFLOW_STATUS).optional().describe('count only runs with this status'),
   atLeast: z.number().int().min(0).default(1).describe('how many runs must exist'),
 })
-const schedule = z.strictObject({ name: assertionName, schedule: z.string().describe('id of a schedule that must exist') })
+const scheduleCheck = z.strictObject({ name: checkNameSchema, schedule: z.string().describe('id of a schedule that must exist') })
 
 /** Schema of a source with `driver: temporal`. */
 export const temporalSource = z.strictObject({
   driver: z.literal('temporal'),
-  ...everySource,
+  ...commonSourceFields,
   address: z
     .string()
     .regex(/^[^/@\s]+:\d+$/, 'write the address as host:port')
@@ -49,8 +49,8 @@ export const temporalSource = z.strictObject({
   concurrency: z.number().int().min(1).max(64).default(16).describe('how many histories to read at once; each needs up to 50 MB of memory'),
   settle: duration.default('1m').describe('how long Temporal may take to list a finished run'),
   programs: z.strictObject({ temporal: z.string().default('temporal') }).prefault({}),
-  schedules: schedulesOf('scheduled', 'incremental'),
-  verify: verifyWith(z.union([replay, runs, schedule])),
+  schedules: buildSchedulesSchema('scheduled', 'incremental'),
+  verify: buildVerifySchema(z.union([replayCheck, runCountCheck, scheduleCheck])),
 })
 export type TemporalSourceConfig = z.infer<typeof temporalSource>
 /** The settings needed to connect to a namespace. */

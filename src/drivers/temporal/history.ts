@@ -1,7 +1,7 @@
 /** Fetches the history of a workflow run as raw protobuf bytes and checks that it is complete. */
 import { Reader } from 'protobufjs'
 import { HoldfastError } from '../../core/errors.ts'
-import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
+import { GRPC, getGrpcStatusCode, type NamespaceSession } from '../../temporal/namespace-session.ts'
 import { EventType, type ExecutionInfo, GetWorkflowExecutionHistoryRequest, History, type HistoryEvent } from '../../temporal/messages.ts'
 
 export interface FetchedHistory {
@@ -13,39 +13,39 @@ export interface FetchedHistory {
   status: string
 }
 
-const PAGE = 1000
+const EVENTS_PER_PAGE = 1000
 
 /** Returns undefined if the namespace's retention has deleted the run. Throws INTEGRITY if the server returns an incomplete history. */
-export async function fetchHistory(session: Session, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
+export async function fetchHistory(session: NamespaceSession, info: ExecutionInfo): Promise<FetchedHistory | undefined> {
   const pages: Buffer[] = []
   let nextPageToken: Uint8Array = new Uint8Array()
   try {
     do {
-      const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: PAGE, nextPageToken }
-      const answer = pageOf(
+      const request = { namespace: session.namespace, execution: info.execution ?? {}, maximumPageSize: EVENTS_PER_PAGE, nextPageToken }
+      const answer = parseHistoryPage(
         await session.askRaw('GetWorkflowExecutionHistory', GetWorkflowExecutionHistoryRequest.encode(request).finish()),
       )
       pages.push(...answer.histories)
       nextPageToken = answer.nextPageToken
     } while (nextPageToken.length > 0)
   } catch (error) {
-    if (refusalOf(error) === GRPC.notFound) return undefined
+    if (getGrpcStatusCode(error) === GRPC.notFound) return undefined
     throw error
   }
   // Concatenated protobuf messages decode as one merged message.
   const bytes = Buffer.concat(pages)
-  const { events, problem } = examine(bytes)
+  const { events, problem } = inspectHistory(bytes)
   const object = `${info.execution?.workflowId}/${info.execution?.runId}`
   if (problem !== undefined)
     throw new HoldfastError('INTEGRITY', `${session.address} returned a damaged history of ${object}: ${problem}`, {
       object,
       next: 'start the backup again; if it happens again, look at the run: temporal workflow show',
     })
-  return { info, bytes, events: events.length, status: statusOf(events.at(-1)) }
+  return { info, bytes, events: events.length, status: getRunStatus(events.at(-1)) }
 }
 
 /** Extracts fields 1 (history) and 3 (next page token) of a `GetWorkflowExecutionHistoryResponse` without decoding the events. */
-function pageOf(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
+function parseHistoryPage(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Array } {
   const reader = Reader.create(answer)
   const histories: Buffer[] = []
   let nextPageToken: Uint8Array = new Uint8Array()
@@ -59,16 +59,16 @@ function pageOf(answer: Buffer): { histories: Buffer[]; nextPageToken: Uint8Arra
 }
 
 /** Decodes a history. Sets `problem` unless it begins with the start event and has consecutive event IDs. */
-export function examine(bytes: Uint8Array): { events: HistoryEvent[]; problem?: string } {
+export function inspectHistory(bytes: Uint8Array): { events: HistoryEvent[]; problem?: string } {
   try {
     const { events } = History.decode(bytes)
-    return { events, ...problemOf(events) }
+    return { events, ...checkEvents(events) }
   } catch (error) {
     return { events: [], problem: `it cannot be decoded: ${error instanceof Error ? error.message : error}` }
   }
 }
 
-function problemOf(events: HistoryEvent[]): { problem?: string } {
+function checkEvents(events: HistoryEvent[]): { problem?: string } {
   if (events.length === 0) return { problem: 'it has no events' }
   const gap = events.findIndex(({ eventId }, index) => String(eventId) !== String(index + 1))
   if (gap >= 0) return { problem: `in the place of event ${gap + 1} is event ${events[gap]?.eventId}` }
@@ -76,7 +76,7 @@ function problemOf(events: HistoryEvent[]): { problem?: string } {
 }
 
 /** Maps each closing event type to its status name in Temporal's visibility queries. */
-const ENDINGS = new Map<unknown, string>([
+const STATUS_BY_CLOSING_EVENT = new Map<unknown, string>([
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED, 'Completed'],
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED, 'Failed'],
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCELED, 'Canceled'],
@@ -84,5 +84,5 @@ const ENDINGS = new Map<unknown, string>([
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CONTINUED_AS_NEW, 'ContinuedAsNew'],
   [EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TIMED_OUT, 'TimedOut'],
 ])
-export const ENDED: readonly string[] = [...ENDINGS.values()]
-export const statusOf = (last: HistoryEvent | undefined): string => ENDINGS.get(last?.eventType) ?? 'Running'
+export const CLOSED_STATUSES: readonly string[] = [...STATUS_BY_CLOSING_EVENT.values()]
+export const getRunStatus = (last: HistoryEvent | undefined): string => STATUS_BY_CLOSING_EVENT.get(last?.eventType) ?? 'Running'

@@ -2,8 +2,8 @@
 import { canonicalBytes } from '../../catalog/canonical.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import { GRPC, refusalOf, type Session } from '../../temporal/namespace-session.ts'
-import { durationOf, IndexedValueType } from '../../temporal/messages.ts'
+import { GRPC, getGrpcStatusCode, type NamespaceSession } from '../../temporal/namespace-session.ts'
+import { toProtoDuration, IndexedValueType } from '../../temporal/messages.ts'
 
 /** The server's description of a namespace in protobufjs JSON: 64-bit integers are strings, and bytes are base64. */
 export interface NamespaceRecord {
@@ -21,17 +21,17 @@ export interface NamespaceRecord {
 export type AttributeTypes = Record<string, string>
 
 /** Returns undefined if the namespace does not exist. */
-export async function findNamespace(session: Session): Promise<NamespaceRecord | undefined> {
+export async function findNamespace(session: NamespaceSession): Promise<NamespaceRecord | undefined> {
   try {
     const answer = await session.ask(({ workflowService }) => workflowService.describeNamespace({ namespace: session.namespace }))
-    return jsonOf<NamespaceRecord>(answer)
+    return messageToJson<NamespaceRecord>(answer)
   } catch (error) {
-    if (refusalOf(error) === GRPC.notFound) return undefined
+    if (getGrpcStatusCode(error) === GRPC.notFound) return undefined
     throw error
   }
 }
 
-export async function readNamespace(session: Session): Promise<NamespaceRecord> {
+export async function readNamespace(session: NamespaceSession): Promise<NamespaceRecord> {
   const found = await findNamespace(session)
   if (found) return found
   throw new HoldfastError('SOURCE_UNFIT', `Temporal at ${session.address} has no namespace ${session.namespace}`, {
@@ -41,16 +41,16 @@ export async function readNamespace(session: Session): Promise<NamespaceRecord> 
 }
 
 /** Converts a protobuf message to a plain JSON object. */
-export const jsonOf = <T>(message: { toJSON(): Record<string, unknown> }): T => message.toJSON() as T
+export const messageToJson = <T>(message: { toJSON(): Record<string, unknown> }): T => message.toJSON() as T
 
 /** Returns the restorable settings of a namespace in the form that a verification compares. */
-export function namespaceFacts({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) {
+export function summarizeNamespace({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) {
   const retention = `${config.workflowExecutionRetentionTtl?.seconds ?? 0} s`
   return { description, 'owner email': ownerEmail, data: canonicalBytes(data).toString('utf8'), retention }
 }
 
 /** Describes the archival destinations of a namespace. Returns undefined if archival is disabled. */
-export function archivalOf({ config }: NamespaceRecord): string | undefined {
+export function describeArchival({ config }: NamespaceRecord): string | undefined {
   const on = (state: string | undefined) => state === 'ARCHIVAL_STATE_ENABLED'
   const uris = [
     on(config.historyArchivalState) && `histories to ${config.historyArchivalUri}`,
@@ -59,46 +59,46 @@ export function archivalOf({ config }: NamespaceRecord): string | undefined {
   return uris.length > 0 ? uris.join(', ') : undefined
 }
 
-export async function readAttributes(session: Session): Promise<AttributeTypes> {
+export async function readSearchAttributes(session: NamespaceSession): Promise<AttributeTypes> {
   const { customAttributes } = await session.ask(({ operatorService }) =>
     operatorService.listSearchAttributes({ namespace: session.namespace }),
   )
   return Object.fromEntries(Object.entries(customAttributes).map(([name, type]) => [name, IndexedValueType[type] ?? String(type)]))
 }
 
-const settingsOf = ({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) => ({
+const getRestorableSettings = ({ namespaceInfo: { description = '', ownerEmail = '', data = {} }, config }: NamespaceRecord) => ({
   description,
   ownerEmail,
   data,
-  retention: durationOf(config.workflowExecutionRetentionTtl?.seconds),
+  retention: toProtoDuration(config.workflowExecutionRetentionTtl?.seconds),
 })
 
 /**
  * Creates the namespace and waits until it is usable. Archival stays off, so that the copy does not write to the original's archive. Throws
  * if the namespace exists.
  */
-export async function registerNamespace(session: Session, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
-  const { retention, ...info } = settingsOf(record)
+export async function registerNamespace(session: NamespaceSession, record: NamespaceRecord, signal?: AbortSignal): Promise<void> {
+  const { retention, ...info } = getRestorableSettings(record)
   await session.ask(({ workflowService }) =>
     workflowService.registerNamespace({ namespace: session.namespace, ...info, workflowExecutionRetentionPeriod: retention }),
   )
   // The server's services learn about a new namespace at different times.
-  const known = async () => {
+  const isUsable = async () => {
     if (!(await findNamespace(session))) return false
-    return readAttributes(session).then(
+    return readSearchAttributes(session).then(
       () => true,
       (error: unknown) => {
-        if (refusalOf(error) === undefined) throw error
+        if (getGrpcStatusCode(error) === undefined) throw error
         return false
       },
     )
   }
-  await until(known, { timeoutMs: 60_000, what: `the namespace ${session.namespace}`, signal })
+  await until(isUsable, { timeoutMs: 60_000, what: `the namespace ${session.namespace}`, signal })
 }
 
 /** Sets the description, owner, data and retention of an existing namespace to the backed-up values. */
-export async function updateNamespace(session: Session, record: NamespaceRecord): Promise<void> {
-  const { retention, ...updateInfo } = settingsOf(record)
+export async function updateNamespace(session: NamespaceSession, record: NamespaceRecord): Promise<void> {
+  const { retention, ...updateInfo } = getRestorableSettings(record)
   await session.ask(({ workflowService }) =>
     workflowService.updateNamespace({
       namespace: session.namespace,
@@ -109,24 +109,24 @@ export async function updateNamespace(session: Session, record: NamespaceRecord)
 }
 
 /** Returns the names of the search attributes that already exist with a different type. A restore never changes a type. */
-export const clashing = (wanted: AttributeTypes, there: AttributeTypes): string[] =>
-  Object.entries(wanted).flatMap(([name, type]) => (there[name] === undefined || there[name] === type ? [] : [name]))
+export const findConflictingAttributes = (wanted: AttributeTypes, existing: AttributeTypes): string[] =>
+  Object.entries(wanted).flatMap(([name, type]) => (existing[name] === undefined || existing[name] === type ? [] : [name]))
 
 /** Adds missing search attributes and waits until they are listed. Throws SOURCE_UNFIT if one exists with a different type. */
-export async function addAttributes(session: Session, wanted: AttributeTypes, signal?: AbortSignal): Promise<void> {
+export async function addMissingSearchAttributes(session: NamespaceSession, wanted: AttributeTypes, signal?: AbortSignal): Promise<void> {
   const missing = async () => {
-    const there = await readAttributes(session)
-    const [clash] = clashing(wanted, there)
+    const existing = await readSearchAttributes(session)
+    const [clash] = findConflictingAttributes(wanted, existing)
     if (clash !== undefined)
       throw new HoldfastError(
         'SOURCE_UNFIT',
-        `Cannot restore into ${session.namespace}: its search attribute ${clash} has the type ${there[clash]}, not ${wanted[clash]}`,
+        `Cannot restore into ${session.namespace}: its search attribute ${clash} has the type ${existing[clash]}, not ${wanted[clash]}`,
         {
           object: clash,
           next: `restore into another namespace, or remove the attribute: temporal operator search-attribute remove --name ${clash}`,
         },
       )
-    return Object.entries(wanted).filter(([name]) => there[name] === undefined)
+    return Object.entries(wanted).filter(([name]) => existing[name] === undefined)
   }
   const types = IndexedValueType as unknown as Record<string, number>
   const searchAttributes = Object.fromEntries((await missing()).map(([name, type]) => [name, types[type] ?? 0]))

@@ -1,39 +1,46 @@
 /** Checks, without changing anything, that a namespace can be backed up. */
 import { messageOf } from '../../core/errors.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, Preflight } from '../driver.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import { type Place, withTemporal } from '../../temporal/namespace-session.ts'
-import { readAttributes, readNamespace } from './namespace.ts'
+import { type NamespaceEndpoint, withNamespaceSession } from '../../temporal/namespace-session.ts'
+import { readSearchAttributes, readNamespace } from './namespace.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
 /** Assumed average size of an uncompressed history. Runs are not measured before the backup. */
-const HISTORY_BYTES = 5000
+const ESTIMATED_HISTORY_BYTES = 5000
 
-export async function preflight(config: TemporalSourceConfig, place: Place, context: DriverContext): Promise<Preflight> {
+export async function preflight(config: TemporalSourceConfig, place: NamespaceEndpoint, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  return withTemporal(place, context.signal, async (session) => {
+  return withNamespaceSession(place, context.signal, async (session) => {
     const { namespace } = session
     const cluster = await session.ask(({ workflowService }) => workflowService.getClusterInfo({}))
     await readNamespace(session)
-    await readAttributes(session)
+    await readSearchAttributes(session)
     const { count } = await session.ask(({ workflowService }) => workflowService.countWorkflowExecutions({ namespace }))
     return {
       versions: { temporal: cluster.serverVersion ?? '' },
-      estimateBytes: (1 + Number(count)) * HISTORY_BYTES,
+      estimateBytes: (1 + Number(count)) * ESTIMATED_HISTORY_BYTES,
       findings: [
         { name: 'runs', ok: true, required: false, detail: `${count} runs in ${namespace}` },
-        await programFinding(config, context.signal),
+        await checkTemporalCli(config, context.signal),
       ],
     }
   })
 }
 
 /** Checks for the Temporal CLI. A backup does not need it, but a verification starts its dev server. */
-async function programFinding({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<Finding> {
+async function checkTemporalCli({ programs: { temporal } }: TemporalSourceConfig, signal: AbortSignal): Promise<PreflightCheck> {
   const next = 'install the Temporal CLI on the worker, or set programs.temporal of the source'
-  const finding = (ok: boolean, detail: string): Finding => ({ name: 'scratch server', ok, required: false, report: 'note', detail, next })
+  const finding = (ok: boolean, detail: string): PreflightCheck => ({
+    name: 'scratch server',
+    ok,
+    required: false,
+    report: 'note',
+    detail,
+    next,
+  })
   try {
     const { stdout } = await run({ program: temporal, args: ['--version'] }, { signal, timeoutMs: 30_000 })
     return finding(true, stdout.trim())

@@ -1,9 +1,9 @@
 /** The parts of a recovery point, by name and role, and what the manifest says of each bundle. Read back as they were written. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory, Manifest } from '../../core/records.ts'
-import { digestOf } from '../../catalog/canonical.ts'
+import { blake3Hex } from '../../catalog/canonical.ts'
 
-export const PARTS = {
+export const SETTINGS_PARTS = {
   namespace: { part: 'namespace.json', role: 'namespace', required: true },
   attributes: { part: 'search-attributes.json', role: 'search-attributes', required: true },
   schedules: { part: 'schedules.ndjson', role: 'schedules', required: true },
@@ -13,11 +13,11 @@ export const PARTS = {
  * `recent` contains runs that closed shortly before the backup. The next incremental backup exports them again, because the list of runs
  * may have been incomplete.
  */
-export const GROUPS = ['open', 'closed', 'recent'] as const
-export type Group = (typeof GROUPS)[number]
+export const RUN_GROUPS = ['open', 'closed', 'recent'] as const
+export type RunGroup = (typeof RUN_GROUPS)[number]
 
 export interface BundleRecord {
-  group: Group
+  group: RunGroup
   histories: number
   events: number
   /** Number of runs by status. */
@@ -27,7 +27,7 @@ export interface BundleRecord {
 }
 
 /** The driver-specific fields of the manifest's `consistency`. */
-export interface Extent {
+export interface HistoryCoverage {
   /** Runs that closed before this time are in the bundles of the `closed` group. */
   through?: string
   /** Bundles by part name. */
@@ -35,7 +35,7 @@ export interface Extent {
 }
 
 /** One line of a bundle's index. The lines have the same order as the histories in the bundle. */
-export interface IndexLine {
+export interface BundleIndexLine {
   workflowId: string
   runId: string
   type: string
@@ -49,19 +49,19 @@ export interface IndexLine {
   blake3: string
 }
 
-export const ROLES = { bundle: 'histories', index: 'histories-index' } as const
-export const bundlePart = (group: Group, number: number): string => `${group}/${String(number).padStart(6, '0')}.histories`
+export const BUNDLE_ROLES = { bundle: 'histories', index: 'histories-index' } as const
+export const bundlePart = (group: RunGroup, number: number): string => `${group}/${String(number).padStart(6, '0')}.histories`
 export const indexPart = (bundle: string): string => bundle.replace(/\.histories$/, '.index.ndjson')
 
-export function extentOf(manifest: Manifest): Extent {
-  const { bundles, through } = manifest.consistency as Partial<Extent>
+export function getHistoryCoverage(manifest: Manifest): HistoryCoverage {
+  const { bundles, through } = manifest.consistency as Partial<HistoryCoverage>
   const object = `${manifest.source}/${manifest.id}`
   if (!bundles) throw new HoldfastError('INTEGRITY', `the manifest of ${object} lists no bundles`, { object })
   return { bundles, ...(through !== undefined && { through }) }
 }
 
 /** Returns the summed counts and a combined digest of all bundles in the given groups. */
-export function totalOf(bundles: Extent['bundles'], groups: readonly Group[]): Inventory[string] {
+export function sumBundles(bundles: HistoryCoverage['bundles'], groups: readonly RunGroup[]): Inventory[string] {
   const parts = Object.keys(bundles).sort()
   const records = parts.flatMap((part) => bundles[part] ?? []).filter(({ group }) => groups.includes(group))
   const total: Record<string, number> = { histories: 0, events: 0 }
@@ -73,5 +73,5 @@ export function totalOf(bundles: Extent['bundles'], groups: readonly Group[]): I
     add('events', events)
     for (const [status, count] of Object.entries(statuses)) add(status, count)
   }
-  return { ...total, digest: digestOf(Buffer.from(records.map(({ index }) => index).join('\n'))) }
+  return { ...total, digest: blake3Hex(Buffer.from(records.map(({ index }) => index).join('\n'))) }
 }

@@ -4,34 +4,34 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { extname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
-import type { Assertion, Manifest } from '../../core/records.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import type { DriverContext, Target } from '../driver.ts'
-import { linesIn } from './read-bundle.ts'
-import type { ReplayOrder, ReplayVerdict } from '../../temporal/replay-program.ts'
+import type { DriverContext, RestoredInstance } from '../driver.ts'
+import { readIndexLines } from './read-bundle.ts'
+import type { ReplayRequest, ReplayVerdict } from '../../temporal/replay-program.ts'
 
-export interface ReplayQuestion {
+export interface ReplayCheck {
   workflowsPath: string
   sample?: number
   types?: readonly string[]
 }
 
-const TIME_MS = 15 * 60_000
+const REPLAY_TIMEOUT_MS = 15 * 60_000
 
-export async function replay(
-  { context, manifest, target }: { context: DriverContext; manifest: Manifest; target: Target },
-  { workflowsPath, sample = 20, types }: ReplayQuestion,
-): Promise<Omit<Assertion, 'name'>> {
-  const chosen = await choose(manifest, target.dir, sample, types)
+export async function runReplayCheck(
+  { context, manifest, target }: { context: DriverContext; manifest: Manifest; target: RestoredInstance },
+  { workflowsPath, sample = 20, types }: ReplayCheck,
+): Promise<Omit<VerificationCheck, 'name'>> {
+  const chosen = await sampleHistories(manifest, target.dir, sample, types)
   const expected = `${chosen.length} histories replay with ${workflowsPath}`
   if (chosen.length === 0) return { ok: false, expected: 'histories to replay', actual: 'the point has none' }
   context.onProgress({ phase: 'replay' })
   const file = join(target.dir, 'replay.ndjson')
   await writeFile(file, '')
-  const order: ReplayOrder = { workflowsPath, verdicts: file, histories: chosen }
+  const order: ReplayRequest = { workflowsPath, verdicts: file, histories: chosen }
   const program = fileURLToPath(new URL(`../../temporal/replay-program${extname(fileURLToPath(import.meta.url))}`, import.meta.url))
   const command = { program: process.execPath, args: [program], cwd: target.dir, stdin: JSON.stringify(order) }
-  await run(command, { signal: context.signal, timeoutMs: TIME_MS })
+  await run(command, { signal: context.signal, timeoutMs: REPLAY_TIMEOUT_MS })
   const verdicts = (await readFile(file, 'utf8')).split('\n').flatMap((line) => (line === '' ? [] : [JSON.parse(line) as ReplayVerdict]))
   const broken = verdicts.flatMap(({ run: of, error }) => (error === undefined ? [] : [`${of}: ${error}`]))
   const ok = broken.length === 0 && verdicts.length === chosen.length
@@ -39,14 +39,14 @@ export async function replay(
 }
 
 /** Selects up to `sample` histories round-robin across workflow types, newest first. */
-async function choose(
+async function sampleHistories(
   manifest: Manifest,
   dir: string,
   sample: number,
   types: readonly string[] | undefined,
-): Promise<ReplayOrder['histories']> {
-  const byType = new Map<string, { start: string; history: ReplayOrder['histories'][number] }[]>()
-  for await (const { line, file, at } of linesIn(manifest, dir)) {
+): Promise<ReplayRequest['histories']> {
+  const byType = new Map<string, { start: string; history: ReplayRequest['histories'][number] }[]>()
+  for await (const { line, file, at } of readIndexLines(manifest, dir)) {
     if (types && !types.includes(line.type)) continue
     const ofType = byType.get(line.type) ?? []
     byType.set(line.type, ofType)

@@ -3,48 +3,55 @@ import { mkdir, statfs, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { shellWord } from '../../core/shell.ts'
+import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import { partOf } from '../common/part.ts'
-import type { ArtifactSource, DriverContext, RestoreChoice, Restored } from '../driver.ts'
+import { requireManifestPart } from '../common/part.ts'
+import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import { addAttributes, registerNamespace } from './namespace.ts'
-import { histories } from './read-bundle.ts'
-import { extentOf, indexPart } from './records.ts'
-import { createMissing, openRunsNotes, readSettings, type Settings, type Wanted, wantedOf } from './recreate.ts'
-import { destroyScratch, makeScratch, withScratch } from './scratch.ts'
+import { addMissingSearchAttributes, registerNamespace } from './namespace.ts'
+import { historiesPath } from './read-bundle.ts'
+import { getHistoryCoverage, indexPart } from './records.ts'
+import {
+  createScheduleIfMissing,
+  describeOpenRuns,
+  readNamespaceSettings,
+  type NamespaceSettings,
+  type NamespaceRestoreSelection,
+  resolveSelection,
+} from './recreate.ts'
+import { destroyScratch, createScratch, withScratch } from './scratch.ts'
 
 /** The expected state for a verification, saved in the instance's directory. */
-export interface Kept extends Settings {
-  wanted: Wanted
+export interface ExpectedNamespaceState extends NamespaceSettings {
+  wanted: NamespaceRestoreSelection
 }
-export const keptFile = (dir: string): string => join(dir, 'kept.json')
+export const expectedStatePath = (dir: string): string => join(dir, 'kept.json')
 
-export async function restoreScratch(
+export async function restoreToScratch(
   config: TemporalSourceConfig,
   context: DriverContext,
   manifest: Manifest,
   source: ArtifactSource,
-  { dir, choice }: { dir: string; choice?: RestoreChoice | undefined },
-): Promise<Restored> {
-  const wanted = wantedOf(manifest, choice)
-  await makeScratch(config, dir)
+  { dir, choice }: { dir: string; choice?: DriverRestoreOptions | undefined },
+): Promise<RestoreOutput> {
+  const wanted = resolveSelection(manifest, choice)
+  await createScratch(config, dir)
   try {
-    const settings = await readSettings(manifest, source, wanted)
-    await writeFile(keptFile(dir), JSON.stringify({ ...settings, wanted } satisfies Kept))
-    const bytes = wanted.histories ? await fetchBundles(context, manifest, source, dir) : 0
+    const settings = await readNamespaceSettings(manifest, source, wanted)
+    await writeFile(expectedStatePath(dir), JSON.stringify({ ...settings, wanted } satisfies ExpectedNamespaceState))
+    const bytes = wanted.histories ? await downloadBundles(context, manifest, source, dir) : 0
     context.onProgress({ phase: 'instance' })
     return await withScratch(config, dir, context.signal, async (session) => {
       const { address, namespace } = session
       await registerNamespace(session, settings.namespace, context.signal)
-      await addAttributes(session, settings.attributes, context.signal)
+      await addMissingSearchAttributes(session, settings.attributes, context.signal)
       for (const [parts, record] of settings.schedules.entries()) {
         if (parts % 50 === 0) context.onProgress({ phase: 'schedules', parts })
         // Schedules in a scratch instance are always paused, regardless of the selection.
-        await createMissing(session, record, { point: `${manifest.source}/${manifest.id}`, running: false, dir })
+        await createScheduleIfMissing(session, record, { point: `${manifest.source}/${manifest.id}`, running: false, dir })
       }
-      const notes = openRunsNotes(manifest, wanted.histories ? histories(dir, 'open') : undefined)
-      const connect = `temporal schedule list --address ${address} --namespace ${shellWord(namespace)}`
+      const notes = describeOpenRuns(manifest, wanted.histories ? historiesPath(dir, 'open') : undefined)
+      const connect = `temporal schedule list --address ${address} --namespace ${quoteShellArg(namespace)}`
       const target = { kind: 'scratch' as const, dir, connection: address, database: namespace, connect }
       return { target, bytes, ...(notes.length > 0 && { notes }) }
     })
@@ -55,14 +62,17 @@ export async function restoreScratch(
 }
 
 /** Downloads the bundles and their indexes into `dir`. Returns their uncompressed size in bytes. */
-async function fetchBundles(context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string): Promise<number> {
-  const artifacts = Object.keys(extentOf(manifest).bundles).flatMap((part) => [partOf(manifest, part), partOf(manifest, indexPart(part))])
+async function downloadBundles(context: DriverContext, manifest: Manifest, source: ArtifactSource, dir: string): Promise<number> {
+  const artifacts = Object.keys(getHistoryCoverage(manifest).bundles).flatMap((part) => [
+    requireManifestPart(manifest, part),
+    requireManifestPart(manifest, indexPart(part)),
+  ])
   const totalBytes = artifacts.reduce((sum, { plainBytes = 0 }) => sum + plainBytes, 0)
   await requireSpace(dir, totalBytes)
   let bytes = 0
   for (const artifact of artifacts) {
     context.onProgress({ phase: 'histories', bytes, totalBytes })
-    const file = histories(dir, artifact.part)
+    const file = historiesPath(dir, artifact.part)
     await mkdir(dirname(file), { recursive: true, mode: 0o700 })
     await source.toFile(artifact, file)
     bytes += artifact.plainBytes ?? 0

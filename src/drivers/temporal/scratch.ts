@@ -4,18 +4,18 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { makeOwnFolder, removeOwnFolder, requireOwnFolder } from '../common/own-folder.ts'
+import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
 import { stopProcessesIn } from '../../process/in-folder.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import { type Session, withTemporal } from '../../temporal/namespace-session.ts'
-import { startServer } from './server.ts'
+import { type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
+import { ensureDevServer } from './server.ts'
 
 const namespaceFile = (dir: string): string => join(dir, 'namespace')
 
 /** Removes any earlier instance in `dir`, creates the folder, and records the name of the scratch namespace in it. */
-export async function makeScratch(config: TemporalSourceConfig, dir: string): Promise<void> {
+export async function createScratch(config: TemporalSourceConfig, dir: string): Promise<void> {
   await destroyScratch(dir)
-  await makeOwnFolder(dir)
+  await createMarkedDir(dir)
   await writeFile(namespaceFile(dir), `${config.namespace}-restored`)
 }
 
@@ -24,19 +24,19 @@ export async function withScratch<T>(
   config: TemporalSourceConfig,
   dir: string,
   signal: AbortSignal | undefined,
-  work: (session: Session) => Promise<T>,
+  work: (session: NamespaceSession) => Promise<T>,
 ): Promise<T> {
   const namespace = await readFile(namespaceFile(dir), 'utf8').catch((error: NodeJS.ErrnoException) => {
     if (error.code !== 'ENOENT' && error.code !== 'ENOTDIR') throw error
     throw new HoldfastError('NOT_FOUND', `Cannot find the restored namespace in ${dir}`, { object: dir, next: 'start the restore again' })
   })
-  const address = await startServer(config.programs.temporal, dir, signal)
-  return withTemporal({ address, namespace, options: async () => ({ address }) }, signal, work)
+  const address = await ensureDevServer(config.programs.temporal, dir, signal)
+  return withNamespaceSession({ address, namespace, options: async () => ({ address }) }, signal, work)
 }
 
 /** Stops the server and removes the folder. Idempotent, and may be called from another process. */
 export async function destroyScratch(dir: string): Promise<void> {
-  await requireOwnFolder(dir)
+  await requireMarkedDir(dir)
   await stopProcessesIn(dir)
-  await removeOwnFolder(dir)
+  await removeMarkedDir(dir)
 }

@@ -1,35 +1,39 @@
 /** What is in a live namespace already, and whether the mode of a restore lets it be. */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { RestoreChoice } from '../driver.ts'
-import type { Session } from '../../temporal/namespace-session.ts'
-import { clashing, findNamespace, readAttributes } from './namespace.ts'
-import type { Settings } from './recreate.ts'
-import { findSchedules, isOurs } from './schedules.ts'
+import type { DriverRestoreOptions } from '../driver.ts'
+import type { NamespaceSession } from '../../temporal/namespace-session.ts'
+import { findConflictingAttributes, findNamespace, readSearchAttributes } from './namespace.ts'
+import type { NamespaceSettings } from './recreate.ts'
+import { findSchedules, isRestoredFrom } from './schedules.ts'
 
 /**
  * Returns the IDs of the backed-up schedules that already exist, except those restored from the same recovery point. Fetches each by ID,
  * because the list of schedules is only eventually consistent.
  */
-async function schedulesThere(session: Session, manifest: Manifest, { schedules }: Settings): Promise<string[]> {
-  const there: string[] = []
+async function findConflictingSchedules(
+  session: NamespaceSession,
+  manifest: Manifest,
+  { schedules }: NamespaceSettings,
+): Promise<string[]> {
+  const conflicts: string[] = []
   for await (const found of findSchedules(session, schedules))
-    if (found && !isOurs(found, `${manifest.source}/${manifest.id}`)) there.push(found.id)
-  return there.sort()
+    if (found && !isRestoredFrom(found, `${manifest.source}/${manifest.id}`)) conflicts.push(found.id)
+  return conflicts.sort()
 }
 
 /**
  * Throws SOURCE_UNFIT if a search attribute has a different type, or if the mode is `empty` (the default) and a backed-up schedule already
  * exists.
  */
-export async function requireFree(
-  session: Session,
+export async function requireNoConflicts(
+  session: NamespaceSession,
   manifest: Manifest,
-  settings: Settings,
-  { mode = 'empty' }: RestoreChoice,
+  settings: NamespaceSettings,
+  { mode = 'empty' }: DriverRestoreOptions,
 ): Promise<void> {
   if (!(await findNamespace(session))) return
-  const [clash] = clashing(settings.attributes, await readAttributes(session))
+  const [clash] = findConflictingAttributes(settings.attributes, await readSearchAttributes(session))
   if (clash !== undefined)
     throw new HoldfastError(
       'SOURCE_UNFIT',
@@ -40,11 +44,11 @@ export async function requireFree(
       },
     )
   if (mode !== 'empty') return
-  const there = await schedulesThere(session, manifest, settings)
-  if (there.length === 0) return
-  const shown = `${there.slice(0, 5).join(', ')}${there.length > 5 ? `, and ${there.length - 5} more` : ''}`
+  const conflicts = await findConflictingSchedules(session, manifest, settings)
+  if (conflicts.length === 0) return
+  const shown = `${conflicts.slice(0, 5).join(', ')}${conflicts.length > 5 ? `, and ${conflicts.length - 5} more` : ''}`
   throw new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
-    object: there[0] ?? '',
+    object: conflicts[0] ?? '',
     next: 'use --mode upsert to add only missing schedules, or --mode replace to replace the existing ones',
   })
 }

@@ -1,112 +1,116 @@
 /** Verifies a restored scratch namespace and its history files against the manifest, and runs the user's checks. */
 import { readFile } from 'node:fs/promises'
-import { canonicalBytes, digestOf } from '../../catalog/canonical.ts'
+import { canonicalBytes, blake3Hex } from '../../catalog/canonical.ts'
 import { messageOf } from '../../core/errors.ts'
-import type { Assertion, Inventory, Manifest } from '../../core/records.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
+import type { VerificationCheck, Inventory, Manifest } from '../../core/records.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import type { Session } from '../../temporal/namespace-session.ts'
-import { bundleAssertions } from './verify-bundles.ts'
-import { findNamespace, namespaceFacts, readAttributes } from './namespace.ts'
-import { ask, isReplay } from './questions.ts'
-import { type Kept, keptFile } from './restore.ts'
-import { definitionOf, findSchedules, isPaused, listSchedules, type ScheduleRecord } from './schedules.ts'
+import type { NamespaceSession } from '../../temporal/namespace-session.ts'
+import { checkBundles } from './verify-bundles.ts'
+import { findNamespace, summarizeNamespace, readSearchAttributes } from './namespace.ts'
+import { runUserCheck, isReplayCheck } from './questions.ts'
+import { type ExpectedNamespaceState, expectedStatePath } from './restore.ts'
+import { hashScheduleDefinition, findSchedules, isPaused, listSchedules, type ScheduleRecord } from './schedules.ts'
 import { withScratch } from './scratch.ts'
 
-export interface VerifyOptions {
+export interface NamespaceVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
-interface Verification {
+interface VerifyContext {
   config: TemporalSourceConfig
-  session: Session
+  session: NamespaceSession
   context: DriverContext
   manifest: Manifest
-  target: Target
-  kept: Kept
+  target: RestoredInstance
+  kept: ExpectedNamespaceState
 }
 
-export async function verify(
+export async function verifyNamespace(
   config: TemporalSourceConfig,
   context: DriverContext,
   manifest: Manifest,
-  target: Target,
-  options: VerifyOptions,
-): Promise<Assertion[]> {
-  let answered = false
+  target: RestoredInstance,
+  options: NamespaceVerifyOptions,
+): Promise<VerificationCheck[]> {
+  let isConnected = false
   try {
     return await withScratch(config, target.dir, context.signal, async (session) => {
-      answered = true
-      const kept = JSON.parse(await readFile(keptFile(target.dir), 'utf8')) as Kept
-      return assertionsOf({ config, session, context, manifest, target, kept }, options)
+      isConnected = true
+      const kept = JSON.parse(await readFile(expectedStatePath(target.dir), 'utf8')) as ExpectedNamespaceState
+      return runChecks({ config, session, context, manifest, target, kept }, options)
     })
   } catch (error) {
-    if (answered || context.signal.aborted) throw error
+    if (isConnected || context.signal.aborted) throw error
     return [{ name: 'engine', ok: false, expected: 'answers', actual: messageOf(error) }]
   }
 }
 
-async function assertionsOf(on: Verification, { depth, assertions }: VerifyOptions): Promise<Assertion[]> {
+async function runChecks(job: VerifyContext, { depth, assertions }: NamespaceVerifyOptions): Promise<VerificationCheck[]> {
   const found = [
     { name: 'engine', ok: true, expected: 'answers', actual: 'answers' },
-    ...(await settingsAssertions(on)),
-    ...(await scheduleAssertions(on)),
-    ...(on.kept.wanted.histories ? await bundleAssertions(on.context, on.manifest, on.target.dir, depth) : []),
+    ...(await checkSettings(job)),
+    ...(await checkSchedules(job)),
+    ...(job.kept.wanted.histories ? await checkBundles(job.context, job.manifest, job.target.dir, depth) : []),
   ]
-  for (const assertion of assertions) found.push(await ask(on, assertion))
-  if (depth === 'full' && !assertions.some(isReplay) && on.kept.wanted.histories) found.push(REPLAY_NOT_ASKED)
+  for (const assertion of assertions) found.push(await runUserCheck(job, assertion))
+  if (depth === 'full' && !assertions.some(isReplayCheck) && job.kept.wanted.histories) found.push(REPLAY_NOT_CONFIGURED)
   return found
 }
 
 /** A passing check which tells readers of the report that the histories were checked for structure only. */
-const REPLAY_NOT_ASKED: Assertion = {
+const REPLAY_NOT_CONFIGURED: VerificationCheck = {
   name: 'replayability',
   ok: true,
   expected: 'histories are whole; not replayed',
   actual: 'only their structure was checked, because no check has workflow code to replay them',
 }
 
-export function same(name: string, expected: unknown, actual: unknown): Assertion {
+export function checkEqual(name: string, expected: unknown, actual: unknown): VerificationCheck {
   const [wanted, found] = [expected, actual].map((value) => (typeof value === 'string' ? value : canonicalBytes(value).toString('utf8')))
   return { name, ok: wanted === found, expected: wanted ?? '', actual: found ?? '' }
 }
 
-async function settingsAssertions({ session, manifest, kept }: Verification): Promise<Assertion[]> {
+async function checkSettings({ session, manifest, kept }: VerifyContext): Promise<VerificationCheck[]> {
   const inventory: Inventory = manifest.inventory ?? {}
-  const there = await findNamespace(session)
+  const restored = await findNamespace(session)
   return [
-    same('namespace', inventory['namespace'] ?? 'in the manifest', there ? namespaceFacts(there) : `no namespace ${session.namespace}`),
-    same('search attributes', inventory['search attributes'] ?? 'in the manifest', await readAttributes(session)),
-    same('what was stored of the namespace', inventory['namespace'] ?? '', namespaceFacts(kept.namespace)),
+    checkEqual(
+      'namespace',
+      inventory['namespace'] ?? 'in the manifest',
+      restored ? summarizeNamespace(restored) : `no namespace ${session.namespace}`,
+    ),
+    checkEqual('search attributes', inventory['search attributes'] ?? 'in the manifest', await readSearchAttributes(session)),
+    checkEqual('what was stored of the namespace', inventory['namespace'] ?? '', summarizeNamespace(kept.namespace)),
   ]
 }
 
-async function scheduleAssertions({ session, manifest, kept }: Verification): Promise<Assertion[]> {
+async function checkSchedules({ session, manifest, kept }: VerifyContext): Promise<VerificationCheck[]> {
   if (!kept.wanted.schedules) return []
-  const digests = kept.schedules.map(definitionOf).sort()
+  const digests = kept.schedules.map(hashScheduleDefinition).sort()
   const stored = {
     schedules: digests.length,
     paused: kept.schedules.filter(isPaused).length,
-    digest: digestOf(canonicalBytes(digests)),
+    digest: blake3Hex(canonicalBytes(digests)),
   }
   const found: ScheduleRecord[] = []
   for await (const record of findSchedules(session, kept.schedules)) if (record) found.push(record)
-  const restored = new Map(found.map((record) => [record.id, definitionOf(record)]))
-  const differing = kept.schedules.filter((record) => restored.get(record.id) !== definitionOf(record))
+  const restored = new Map(found.map((record) => [record.id, hashScheduleDefinition(record)]))
+  const differing = kept.schedules.filter((record) => restored.get(record.id) !== hashScheduleDefinition(record))
   const wanted = new Set(kept.schedules.map(({ id }) => id))
   const extra: string[] = []
   for await (const { id } of listSchedules(session)) if (!wanted.has(id)) extra.push(id)
   const equal = `${wanted.size} as they were`
   return [
-    same('what was stored of the schedules', manifest.inventory?.['schedules'] ?? '', stored),
-    same('schedules', equal, differing.length === 0 ? equal : `missing or not the same: ${names(differing)}`),
-    same('no schedule runs', 'none', names(found.filter((record) => !isPaused(record)))),
-    same('no other schedules', 'none', names(extra.map((id) => ({ id })))),
+    checkEqual('what was stored of the schedules', manifest.inventory?.['schedules'] ?? '', stored),
+    checkEqual('schedules', equal, differing.length === 0 ? equal : `missing or not the same: ${formatIds(differing)}`),
+    checkEqual('no schedule runs', 'none', formatIds(found.filter((record) => !isPaused(record)))),
+    checkEqual('no other schedules', 'none', formatIds(extra.map((id) => ({ id })))),
   ]
 }
 
-const names = (records: readonly { id: string }[]): string =>
+const formatIds = (records: readonly { id: string }[]): string =>
   records
     .map(({ id }) => id)
     .sort()

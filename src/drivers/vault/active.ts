@@ -1,16 +1,16 @@
 import { HoldfastError } from '../../core/errors.ts'
-import { clusterOf, type Leader, leaderOf } from './facts.ts'
-import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
+import { readClusterId, type VaultLeaderStatus, readLeaderStatus } from './facts.ts'
+import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './server.ts'
 
-const isActive = ({ ha_enabled, is_self }: Leader): boolean => is_self === true || ha_enabled === false
+const isActive = ({ ha_enabled, is_self }: VaultLeaderStatus): boolean => is_self === true || ha_enabled === false
 
 /**
  * Returns the node's `sys/leader` response.
  *
  * @throws SOURCE_UNREACHABLE (retryable) if the node is a standby.
  */
-export async function requireActive(vault: Vault): Promise<Leader> {
-  const leader = await leaderOf(vault)
+export async function requireActive(vault: VaultClient): Promise<VaultLeaderStatus> {
+  const leader = await readLeaderStatus(vault)
   if (isActive(leader)) return leader
   const active = leader.leader_address ? `the active node is ${leader.leader_address}` : 'the cluster has no active node'
   throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot restore to ${vault.url}: it is a standby, and ${active}`, {
@@ -20,18 +20,22 @@ export async function requireActive(vault: Vault): Promise<Leader> {
 }
 
 /** Runs `use` with the active node of the source's cluster: the configured node, or the node that its `sys/leader` names. */
-export function withActiveNode<T>(work: Work, signal: AbortSignal | undefined, use: (active: Vault) => Promise<T>): Promise<T> {
-  return withVault(work, sourcePlace(work), signal, async (configured) => {
+export function withActiveNode<T>(
+  vaultContext: VaultSourceContext,
+  signal: AbortSignal | undefined,
+  use: (active: VaultClient) => Promise<T>,
+): Promise<T> {
+  return withVault(vaultContext, sourceEndpoint(vaultContext), signal, async (configured) => {
     // Read the cluster id first, because that request produces the clearest error for a sealed node.
-    const cluster = await clusterOf(configured)
-    const leader = await leaderOf(configured)
+    const cluster = await readClusterId(configured)
+    const leader = await readLeaderStatus(configured)
     if (isActive(leader)) return use(configured)
     const url = leader.leader_address?.replace(/\/+$/, '') ?? ''
     // Never follow an advertised address from HTTPS to HTTP, which would send the token unencrypted.
     const usable = url.startsWith('https://') || (url.startsWith('http://') && configured.url.startsWith('http://'))
-    return withVault(work, { ...sourcePlace(work), url: usable ? url : configured.url }, signal, async (active) => {
+    return withVault(vaultContext, { ...sourceEndpoint(vaultContext), url: usable ? url : configured.url }, signal, async (active) => {
       await requireActive(active)
-      if ((await clusterOf(active)) === cluster) return use(active)
+      if ((await readClusterId(active)) === cluster) return use(active)
       throw new HoldfastError(
         'SOURCE_UNFIT',
         `Cannot restore to ${url}: ${configured.url} names it as its active node, but it belongs to another cluster`,

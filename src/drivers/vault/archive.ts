@@ -4,9 +4,9 @@ import { once } from 'node:events'
 import { createGunzip, type Gunzip } from 'node:zlib'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { readChunks } from '../../process/local-files.ts'
-import { passTar } from '../files/tar-reader.ts'
+import { filterTar } from '../files/tar-reader.ts'
 
-export interface SnapshotFacts {
+export interface RaftSnapshotInfo {
   index: number
   term: number
   /** Raft cluster addresses of the nodes, separated by spaces. */
@@ -24,7 +24,10 @@ export interface SnapshotFacts {
  *
  * @throws INTEGRITY if the snapshot is incomplete or damaged.
  */
-export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: SnapshotFacts) => void): AsyncGenerator<Buffer> {
+export async function* validateSnapshotStream(
+  stream: AsyncIterable<Buffer>,
+  onValidated: (facts: RaftSnapshotInfo) => void,
+): AsyncGenerator<Buffer> {
   const gunzip = createGunzip()
   const reading = readMembers(gunzip)
   // Prevents an unhandled rejection if the input stream fails first. The promise is awaited below.
@@ -35,7 +38,7 @@ export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: Sna
       yield chunk
     }
     gunzip.end()
-    found(await reading)
+    onValidated(await reading)
   } finally {
     gunzip.destroy()
   }
@@ -46,13 +49,13 @@ export async function* checked(stream: AsyncIterable<Buffer>, found: (facts: Sna
  *
  * @throws INTEGRITY if the snapshot is incomplete or damaged.
  */
-export async function factsOfFile(file: string): Promise<SnapshotFacts> {
-  let facts: SnapshotFacts | undefined
-  const passing = checked(readChunks(file), (found) => {
+export async function validateSnapshotFile(file: string): Promise<RaftSnapshotInfo> {
+  let facts: RaftSnapshotInfo | undefined
+  const passing = validateSnapshotStream(readChunks(file), (found) => {
     facts = found
   })
   for await (const chunk of passing) void chunk
-  if (!facts) throw damaged('it ends too early')
+  if (!facts) throw damagedSnapshotError('it ends too early')
   return facts
 }
 
@@ -63,10 +66,10 @@ interface Member {
   text: Buffer[]
 }
 
-const TEXTS = ['meta.json', 'SHA256SUMS']
-const TEXT_BYTES = 1024 * 1024
+const TEXT_MEMBERS = ['meta.json', 'SHA256SUMS']
+const MAX_TEXT_BYTES = 1024 * 1024
 
-async function readMembers(gunzip: Gunzip): Promise<SnapshotFacts> {
+async function readMembers(gunzip: Gunzip): Promise<RaftSnapshotInfo> {
   const members = new Map<string, Member>()
   let current: { name: string; member: Member } | undefined
   const visitor = {
@@ -79,8 +82,8 @@ async function readMembers(gunzip: Gunzip): Promise<SnapshotFacts> {
       const { name, member } = current
       member.hash.update(bytes)
       member.bytes += bytes.length
-      if (!TEXTS.includes(name)) return
-      if (member.bytes > TEXT_BYTES) throw damaged(`${name} is too large`)
+      if (!TEXT_MEMBERS.includes(name)) return
+      if (member.bytes > MAX_TEXT_BYTES) throw damagedSnapshotError(`${name} is too large`)
       member.text.push(bytes)
     },
     end() {
@@ -89,14 +92,14 @@ async function readMembers(gunzip: Gunzip): Promise<SnapshotFacts> {
     },
   }
   try {
-    for await (const chunk of passTar(gunzip as AsyncIterable<Buffer>, visitor)) void chunk
+    for await (const chunk of filterTar(gunzip as AsyncIterable<Buffer>, visitor)) void chunk
   } catch (error) {
-    throw error instanceof HoldfastError ? error : damaged(messageOf(error))
+    throw error instanceof HoldfastError ? error : damagedSnapshotError(messageOf(error))
   }
-  return compared(members)
+  return verifyChecksums(members)
 }
 
-function compared(members: ReadonlyMap<string, Member>): SnapshotFacts {
+function verifyChecksums(members: ReadonlyMap<string, Member>): RaftSnapshotInfo {
   const text = (name: string) => Buffer.concat(members.get(name)?.text ?? []).toString('utf8')
   const digests = new Map([...members].map(([name, { hash }]) => [name, hash.digest('hex')]))
   const sums = new Map(
@@ -108,11 +111,11 @@ function compared(members: ReadonlyMap<string, Member>): SnapshotFacts {
       }),
   )
   for (const name of ['meta.json', 'state.bin']) {
-    if (!members.get(name)?.bytes) throw damaged(`there is no ${name} in it`)
-    if (!sums.has(name)) throw damaged(`its SHA256SUMS does not list ${name}`)
+    if (!members.get(name)?.bytes) throw damagedSnapshotError(`there is no ${name} in it`)
+    if (!sums.has(name)) throw damagedSnapshotError(`its SHA256SUMS does not list ${name}`)
   }
-  for (const [name, sum] of sums) if (digests.get(name) !== sum) throw damaged(`the SHA-256 of ${name} is wrong`)
-  const meta = metaIn(text('meta.json'))
+  for (const [name, sum] of sums) if (digests.get(name) !== sum) throw damagedSnapshotError(`the SHA-256 of ${name} is wrong`)
+  const meta = parseMeta(text('meta.json'))
   const of = (name: string) => digests.get(name) ?? ''
   return {
     ...meta,
@@ -123,16 +126,16 @@ function compared(members: ReadonlyMap<string, Member>): SnapshotFacts {
   }
 }
 
-function metaIn(text: string): Pick<SnapshotFacts, 'index' | 'term' | 'servers'> {
+function parseMeta(text: string): Pick<RaftSnapshotInfo, 'index' | 'term' | 'servers'> {
   let meta: { Index?: number; Term?: number; Configuration?: { Servers?: { Address: string }[] } }
   try {
     meta = JSON.parse(text) as typeof meta
   } catch {
-    throw damaged('its meta.json cannot be read')
+    throw damagedSnapshotError('its meta.json cannot be read')
   }
-  if (typeof meta.Index !== 'number' || typeof meta.Term !== 'number') throw damaged('its meta.json has no index and term')
+  if (typeof meta.Index !== 'number' || typeof meta.Term !== 'number') throw damagedSnapshotError('its meta.json has no index and term')
   const servers = (meta.Configuration?.Servers ?? []).map(({ Address }) => Address)
   return { index: meta.Index, term: meta.Term, servers: servers.sort().join(' ') }
 }
 
-const damaged = (why: string) => new HoldfastError('INTEGRITY', `the Raft snapshot is damaged: ${why}`, { object: 'snapshot' })
+const damagedSnapshotError = (why: string) => new HoldfastError('INTEGRITY', `the Raft snapshot is damaged: ${why}`, { object: 'snapshot' })

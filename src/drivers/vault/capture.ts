@@ -3,30 +3,30 @@ import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
 import { sumFacts } from '../common/counts.ts'
-import type { ArtifactSink, Captured, DriverContext } from '../driver.ts'
-import { checked, type SnapshotFacts } from './archive.ts'
-import { contentsOf, leaderOf, sealStatus } from './facts.ts'
+import type { ArtifactSink, BackupOutput, DriverContext } from '../driver.ts'
+import { validateSnapshotStream, type RaftSnapshotInfo } from './archive.ts'
+import { readInventory, readLeaderStatus, readSealStatus } from './facts.ts'
 import { recordToken } from './lasting-token.ts'
-import { explained, sourcePlace, type Vault, type Work, withVault } from './server.ts'
+import { toConnectionError, sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './server.ts'
 
-export const SNAPSHOT = 'sys/storage/raft/snapshot'
+export const SNAPSHOT_PATH = 'sys/storage/raft/snapshot'
 
-export async function capture(work: Work, context: DriverContext, sink: ArtifactSink): Promise<Captured> {
-  return withVault(work, sourcePlace(work), context.signal, async (vault) => {
-    const look = () => contentsOf(vault, () => context.onProgress({ phase: 'list' }))
-    const { raft_applied_index: before = 0 } = await leaderOf(vault)
-    const first = await look()
-    const token = await recordToken(work, context.signal)
+export async function backUpVault(vaultContext: VaultSourceContext, context: DriverContext, sink: ArtifactSink): Promise<BackupOutput> {
+  return withVault(vaultContext, sourceEndpoint(vaultContext), context.signal, async (vault) => {
+    const listContents = () => readInventory(vault, () => context.onProgress({ phase: 'list' }))
+    const { raft_applied_index: before = 0 } = await readLeaderStatus(vault)
+    const first = await listContents()
+    const token = await recordToken(vaultContext, context.signal)
     const time = new Date().toISOString()
-    const { artifact, facts } = await take(vault, context, sink)
-    const second = await look()
-    const warnings = [...hiddenWarning([...new Set([...first.hidden, ...second.hidden])])]
+    const { artifact, facts } = await storeSnapshot(vault, context, sink)
+    const second = await listContents()
+    const warnings = [...unlistablePathWarnings([...new Set([...first.hidden, ...second.hidden])])]
     if (facts.index < before) warnings.push(`the snapshot has index ${facts.index}, but the server was already at ${before}`)
-    const { same, moved } = stable(first.inventory, second.inventory)
+    const { same, moved } = intersectInventories(first.inventory, second.inventory)
     if (moved.length > 0) warnings.push(`these changed during the backup, so a verification does not compare them: ${moved.join(', ')}`)
     return {
       artifacts: [artifact],
-      inventory: { snapshot: facts, ...(await selfOf(vault, work)), ...token, ...same },
+      inventory: { snapshot: facts, ...(await readSealAndCluster(vault, vaultContext)), ...token, ...same },
       consistency: { time, snapshot: `${facts.term}-${facts.index}` },
       ...(second.hidden.length === 0 && { counts: { secrets: sumFacts(second.inventory, 'keys of ', 'keys') } }),
       sizeBytes: artifact.plainBytes ?? 0,
@@ -36,14 +36,14 @@ export async function capture(work: Work, context: DriverContext, sink: Artifact
   })
 }
 
-async function take(vault: Vault, context: DriverContext, sink: ArtifactSink) {
+async function storeSnapshot(vault: VaultClient, context: DriverContext, sink: ArtifactSink) {
   const { url, signal } = vault
-  const answer = await vault.download(SNAPSHOT)
-  let facts: SnapshotFacts | undefined
+  const answer = await vault.download(SNAPSHOT_PATH)
+  let facts: RaftSnapshotInfo | undefined
   let bytes = 0
   async function* passing(): AsyncGenerator<Buffer> {
     try {
-      const whole = checked(answer as AsyncIterable<Buffer>, (found) => {
+      const whole = validateSnapshotStream(answer as AsyncIterable<Buffer>, (found) => {
         facts = found
       })
       for await (const chunk of whole) {
@@ -52,7 +52,7 @@ async function take(vault: Vault, context: DriverContext, sink: ArtifactSink) {
         yield chunk
       }
     } catch (error) {
-      throw brokenOff(explained(error, url, SNAPSHOT, signal), url)
+      throw makeIntegrityErrorRetryable(toConnectionError(error, url, SNAPSHOT_PATH, signal), url)
     } finally {
       answer.destroy()
     }
@@ -64,7 +64,7 @@ async function take(vault: Vault, context: DriverContext, sink: ArtifactSink) {
 }
 
 /** Marks an INTEGRITY error as retryable, because the snapshot may have been damaged in transit. */
-function brokenOff(error: unknown, url: string): unknown {
+function makeIntegrityErrorRetryable(error: unknown, url: string): unknown {
   if (!(error instanceof HoldfastError) || error.code !== 'INTEGRITY') return error
   return new HoldfastError('INTEGRITY', `${url}: ${error.message}`, {
     object: url,
@@ -74,20 +74,20 @@ function brokenOff(error: unknown, url: string): unknown {
   })
 }
 
-async function selfOf(vault: Vault, { config }: Work): Promise<Inventory> {
-  const { type, t, n, cluster_id = '', cluster_name = '', version } = await sealStatus(vault)
-  const { leader_cluster_address: leader = '' } = await leaderOf(vault)
+async function readSealAndCluster(vault: VaultClient, { config }: VaultSourceContext): Promise<Inventory> {
+  const { type, t, n, cluster_id = '', cluster_name = '', version } = await readSealStatus(vault)
+  const { leader_cluster_address: leader = '' } = await readLeaderStatus(vault)
   return {
     seal: { type, threshold: t, shares: n, ...(config.sealKeys.length > 0 && { keys: config.sealKeys.join(', ') }) },
     cluster: { id: cluster_id, name: cluster_name, leader, version },
   }
 }
 
-const hiddenWarning = (hidden: readonly string[]): string[] =>
+const unlistablePathWarnings = (hidden: readonly string[]): string[] =>
   hidden.length === 0 ? [] : [`the token may not list ${hidden.join(', ')}, so a verification does not compare them`]
 
 /** The snapshot was taken between the two inventories, so only entries that are equal in both are assumed to be in it. */
-function stable(first: Inventory, second: Inventory): { same: Inventory; moved: string[] } {
+function intersectInventories(first: Inventory, second: Inventory): { same: Inventory; moved: string[] } {
   const names = [...new Set([...Object.keys(first), ...Object.keys(second)])]
   const isSame = (name: string) => JSON.stringify(first[name]) === JSON.stringify(second[name])
   const same = Object.fromEntries(names.filter(isSame).map((name) => [name, first[name] ?? {}]))

@@ -1,28 +1,28 @@
-import type { Assertion, Inventory, Manifest } from '../../core/records.ts'
-import { contentsOf } from './facts.ts'
-import type { Vault } from './server.ts'
+import type { VerificationCheck, Inventory, Manifest } from '../../core/records.ts'
+import { readInventory } from './facts.ts'
+import type { VaultClient } from './server.ts'
 
-const COMPARED = /^(mounts|auth methods|mount |auth |keys of )/
+const COMPARED_ENTRY = /^(mounts|auth methods|mount |auth |keys of )/
 
 /** Compares the server with a manifest's inventory, with one check per entry. Key digests are compared only at depth `full`. */
-export async function compareContents(
-  vault: Vault,
+export async function compareInventory(
+  vault: VaultClient,
   { inventory = {} }: Pick<Manifest, 'inventory'>,
   depth: 'restore' | 'full',
   onProgress: () => void,
-): Promise<Assertion[]> {
-  const { inventory: found } = await contentsOf(vault, onProgress)
+): Promise<VerificationCheck[]> {
+  const { inventory: found } = await readInventory(vault, onProgress)
   return Object.keys(inventory)
-    .filter((name) => COMPARED.test(name))
+    .filter((name) => COMPARED_ENTRY.test(name))
     .map((name) => {
-      const expected = shown(inventory[name], depth)
-      const actual = found[name] ? shown(found[name], depth) : 'not there, or the token may not see it'
+      const expected = formatEntry(inventory[name], depth)
+      const actual = found[name] ? formatEntry(found[name], depth) : 'not there, or the token may not see it'
       return { name, ok: actual === expected, expected, actual }
     })
 }
 
 /** Sorts the fields by name, because a stored manifest may order them differently. */
-function shown(facts: Inventory[string] = {}, depth: 'restore' | 'full'): string {
+function formatEntry(facts: Inventory[string] = {}, depth: 'restore' | 'full'): string {
   return Object.entries(facts)
     .filter(([name]) => depth === 'full' || name !== 'digest')
     .sort(([a], [b]) => (a < b ? -1 : 1))

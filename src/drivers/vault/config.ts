@@ -1,6 +1,6 @@
 /** Configuration of a Vault or OpenBao source with Raft storage, and of the scratch server that verifies its backups. */
 import { z } from 'zod'
-import { assertionName, everySource, schedulesOf, verifyWith } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const serverUrl = z
@@ -14,11 +14,11 @@ const tls = z
 /** Schema of a source with `driver: vault`. */
 export const vaultSource = z.strictObject({
   driver: z.literal('vault'),
-  ...everySource,
-  schedules: schedulesOf('scheduled'),
-  verify: verifyWith(
+  ...commonSourceFields,
+  schedules: buildSchedulesSchema('scheduled'),
+  verify: buildVerifySchema(
     z.strictObject({
-      name: assertionName,
+      name: checkNameSchema,
       read: z.string().min(1).describe('API path that must be readable, like secret/data/database; its value is never stored'),
       exists: z.boolean().default(true),
     }),

@@ -3,7 +3,7 @@ import type { Inventory, Manifest } from '../../core/records.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { createUnorderedDigest } from '../common/unordered-digest.ts'
 import { noteProgress } from '../../process/watchdog.ts'
-import { isStatus, type Vault } from './server.ts'
+import { hasHttpStatus, type VaultClient } from './server.ts'
 
 export interface SealStatus {
   type: string
@@ -17,7 +17,7 @@ export interface SealStatus {
   cluster_id?: string
 }
 
-export const sealStatus = async (vault: Vault): Promise<SealStatus> =>
+export const readSealStatus = async (vault: VaultClient): Promise<SealStatus> =>
   (await vault.ask('GET', 'sys/seal-status')).body as unknown as SealStatus
 
 /**
@@ -25,8 +25,8 @@ export const sealStatus = async (vault: Vault): Promise<SealStatus> =>
  *
  * @throws SOURCE_UNFIT if the server is sealed or not initialised, because it reports no id then.
  */
-export async function clusterOf(vault: Vault): Promise<string> {
-  const { sealed, initialized, cluster_id } = await sealStatus(vault)
+export async function readClusterId(vault: VaultClient): Promise<string> {
+  const { sealed, initialized, cluster_id } = await readSealStatus(vault)
   if (cluster_id !== undefined) return cluster_id
   throw new HoldfastError(
     'SOURCE_UNFIT',
@@ -38,9 +38,9 @@ export async function clusterOf(vault: Vault): Promise<string> {
   )
 }
 
-export const clusterIn = ({ inventory = {} }: Pick<Manifest, 'inventory'>): string => String(inventory['cluster']?.['id'] ?? '')
+export const recordedClusterId = ({ inventory = {} }: Pick<Manifest, 'inventory'>): string => String(inventory['cluster']?.['id'] ?? '')
 
-export interface Leader {
+export interface VaultLeaderStatus {
   ha_enabled?: boolean
   /** Whether the node that answered is the active node. */
   is_self?: boolean
@@ -49,7 +49,8 @@ export interface Leader {
   leader_cluster_address?: string
   raft_applied_index?: number
 }
-export const leaderOf = async (vault: Vault): Promise<Leader> => (await vault.ask('GET', 'sys/leader')).body as Leader
+export const readLeaderStatus = async (vault: VaultClient): Promise<VaultLeaderStatus> =>
+  (await vault.ask('GET', 'sys/leader')).body as VaultLeaderStatus
 
 interface Mount {
   type: string
@@ -60,11 +61,11 @@ interface Mount {
  * Lists the mounts, the auth methods, and the key count and digest of each KV version 2 mount. `hidden` has the paths that the token may
  * not list.
  */
-export async function contentsOf(vault: Vault, onProgress: () => void): Promise<{ inventory: Inventory; hidden: string[] }> {
+export async function readInventory(vault: VaultClient, onProgress: () => void): Promise<{ inventory: Inventory; hidden: string[] }> {
   const inventory: Inventory = {}
   const hidden: string[] = []
-  const mounts = await mountsOf(vault, 'mounts')
-  const auth = await mountsOf(vault, 'auth')
+  const mounts = await listMounts(vault, 'mounts')
+  const auth = await listMounts(vault, 'auth')
   if (!mounts) hidden.push('sys/mounts')
   if (!auth) hidden.push('sys/auth')
   if (mounts) inventory['mounts'] = { count: Object.keys(mounts).length, names: Object.keys(mounts).sort().join(' ') }
@@ -72,7 +73,7 @@ export async function contentsOf(vault: Vault, onProgress: () => void): Promise<
   for (const [path, { type, options }] of Object.entries(mounts ?? {})) {
     inventory[`mount ${path}`] = { type, ...(options?.['version'] !== undefined && { version: options['version'] }) }
     if (type !== 'kv' || options?.['version'] !== '2') continue
-    const keys = await keysOf(vault, path, onProgress)
+    const keys = await digestKeyNames(vault, path, onProgress)
     if (keys) inventory[`keys of ${path}`] = keys
     else hidden.push(`${path}metadata/`)
   }
@@ -80,19 +81,23 @@ export async function contentsOf(vault: Vault, onProgress: () => void): Promise<
   return { inventory, hidden }
 }
 
-async function mountsOf(vault: Vault, what: 'mounts' | 'auth'): Promise<Record<string, Mount> | undefined> {
+async function listMounts(vault: VaultClient, what: 'mounts' | 'auth'): Promise<Record<string, Mount> | undefined> {
   const { status, body } = await vault.ask('GET', `sys/${what}`, { accept: [403] })
   return status === 403 ? undefined : (body['data'] as Record<string, Mount>)
 }
 
 /** Counts and hashes the key names of a mount without storing them. Returns undefined if the token may not list one of its folders. */
-async function keysOf(vault: Vault, mount: string, onProgress: () => void): Promise<{ keys: number; digest: string } | undefined> {
+async function digestKeyNames(
+  vault: VaultClient,
+  mount: string,
+  onProgress: () => void,
+): Promise<{ keys: number; digest: string } | undefined> {
   const digest = createUnorderedDigest()
   let keys = 0
   const folders = ['']
   for (let folder = folders.pop(); folder !== undefined; folder = folders.pop()) {
     onProgress()
-    const names = await listOf(vault, `${mount}metadata/${folder}`)
+    const names = await listKeys(vault, `${mount}metadata/${folder}`)
     if (!names) return undefined
     noteProgress()
     for (const name of names) {
@@ -107,13 +112,13 @@ async function keysOf(vault: Vault, mount: string, onProgress: () => void): Prom
   return { keys, digest: digest.hex() }
 }
 
-async function listOf(vault: Vault, path: string): Promise<string[] | undefined> {
+async function listKeys(vault: VaultClient, path: string): Promise<string[] | undefined> {
   try {
     const { body } = await vault.ask('GET', `${encodePath(path)}?list=true`)
     return (body['data'] as { keys: string[] }).keys
   } catch (error) {
-    if (isStatus(error, 404)) return []
-    if (isStatus(error, 403)) return undefined
+    if (hasHttpStatus(error, 404)) return []
+    if (hasHttpStatus(error, 403)) return undefined
     throw error
   }
 }

@@ -1,29 +1,29 @@
 /** Read-only checks that a Vault can be backed up and restored. */
-import type { DriverContext, Preflight } from '../driver.ts'
-import { SNAPSHOT } from './capture.ts'
-import { type SealStatus, sealStatus } from './facts.ts'
-import { sourcePlace, type Vault, type Work, withVault } from './server.ts'
+import type { DriverContext, PreflightResult } from '../driver.ts'
+import { SNAPSHOT_PATH } from './capture.ts'
+import { type SealStatus, readSealStatus } from './facts.ts'
+import { sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './server.ts'
 
-type Finding = Preflight['findings'][number]
+type PreflightCheck = PreflightResult['findings'][number]
 
-const FORCE = `${SNAPSHOT}-force`
+const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 /** The API does not report the snapshot size in advance, so this is roughly the size of an empty snapshot. */
-const ESTIMATE = 64 * 1024
+const ESTIMATED_SNAPSHOT_BYTES = 64 * 1024
 
-export async function preflight(work: Work, context: DriverContext): Promise<Preflight> {
+export async function preflight(vaultContext: VaultSourceContext, context: DriverContext): Promise<PreflightResult> {
   context.onProgress({ phase: 'preflight' })
-  return withVault(work, sourcePlace(work), context.signal, async (vault) => {
-    const status = await sealStatus(vault)
-    const rights = status.sealed ? [] : await rightsFindings(vault)
+  return withVault(vaultContext, sourceEndpoint(vaultContext), context.signal, async (vault) => {
+    const status = await readSealStatus(vault)
+    const rights = status.sealed ? [] : await checkPolicies(vault)
     return {
       versions: { vault: status.version },
-      estimateBytes: ESTIMATE,
-      findings: [sealFinding(status), storageFinding(status), ...rights, scratchFinding(work), ...encryptionFinding(work)],
+      estimateBytes: ESTIMATED_SNAPSHOT_BYTES,
+      findings: [checkSeal(status), checkStorage(status), ...rights, checkScratchConfigured(vaultContext), ...checkTls(vaultContext)],
     }
   })
 }
 
-function sealFinding({ sealed, initialized, type }: SealStatus): Finding {
+function checkSeal({ sealed, initialized, type }: SealStatus): PreflightCheck {
   return {
     name: 'seal',
     ok: !sealed && initialized,
@@ -33,7 +33,7 @@ function sealFinding({ sealed, initialized, type }: SealStatus): Finding {
   }
 }
 
-function storageFinding({ storage_type: storage }: SealStatus): Finding {
+function checkStorage({ storage_type: storage }: SealStatus): PreflightCheck {
   return {
     name: 'storage',
     ok: storage === undefined || storage === 'raft',
@@ -43,11 +43,11 @@ function storageFinding({ storage_type: storage }: SealStatus): Finding {
   }
 }
 
-async function rightsFindings(vault: Vault): Promise<Finding[]> {
+async function checkPolicies(vault: VaultClient): Promise<PreflightCheck[]> {
   const wanted = [
-    { path: SNAPSHOT, any: ['read'], required: true, why: 'a backup' },
-    { path: SNAPSHOT, any: ['create', 'update'], required: false, why: 'a restore over it' },
-    { path: FORCE, any: ['create', 'update'], required: false, why: 'a restore from another cluster' },
+    { path: SNAPSHOT_PATH, any: ['read'], required: true, why: 'a backup' },
+    { path: SNAPSHOT_PATH, any: ['create', 'update'], required: false, why: 'a restore over it' },
+    { path: FORCE_SNAPSHOT_PATH, any: ['create', 'update'], required: false, why: 'a restore from another cluster' },
     { path: 'sys/mounts', any: ['read'], required: false, why: 'verification compares the secret engines' },
     { path: 'sys/auth', any: ['read'], required: false, why: 'verification compares the login methods' },
   ]
@@ -63,15 +63,15 @@ async function rightsFindings(vault: Vault): Promise<Finding[]> {
       required,
       report: 'note',
       detail: `${path}: ${capabilities.join(', ') || 'nothing'}`,
-      next: `add to a policy of the token: ${policyText(path, any)}`,
+      next: `add to a policy of the token: ${formatPolicy(path, any)}`,
     }
   })
 }
 
-const policyText = (path: string, need: readonly string[]): string =>
+const formatPolicy = (path: string, need: readonly string[]): string =>
   `path "${path}" { capabilities = [${need.map((one) => `"${one}"`).join(', ')}] }`
 
-function scratchFinding({ config }: Work): Finding {
+function checkScratchConfigured({ config }: VaultSourceContext): PreflightCheck {
   return {
     name: 'scratch',
     ok: config.scratch !== undefined,
@@ -82,7 +82,7 @@ function scratchFinding({ config }: Work): Finding {
   }
 }
 
-function encryptionFinding({ config }: Work): Finding[] {
+function checkTls({ config }: VaultSourceContext): PreflightCheck[] {
   const open = [config.url, config.scratch?.url].filter(
     (url) => url?.startsWith('http:') && !/^(127\.|localhost$|\[::1\])/.test(new URL(url).hostname),
   )

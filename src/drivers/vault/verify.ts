@@ -1,77 +1,84 @@
 /** Verifies a Vault backup: the snapshot's checksums and, if a scratch server is configured, the restored contents. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Assertion, Manifest } from '../../core/records.ts'
-import type { DriverContext, Target, UserAssertion } from '../driver.ts'
-import { factsOfFile } from './archive.ts'
-import { compareContents } from './compare.ts'
+import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
+import { validateSnapshotFile } from './archive.ts'
+import { compareInventory } from './compare.ts'
 import { encodePath } from './facts.ts'
-import { archiveIn, readNote, restoredPlace, sealAgain } from './scratch.ts'
-import { type Vault, type Work, withVault } from './server.ts'
-import { open } from './unseal.ts'
+import { snapshotFilePath, readJournal, restoredScratchEndpoint, sealScratch } from './scratch.ts'
+import { type VaultClient, type VaultSourceContext, withVault } from './server.ts'
+import { ensureUnsealed } from './unseal.ts'
 
-export interface VerifyOptions {
+export interface VaultVerifyOptions {
   depth: 'restore' | 'full'
-  assertions: readonly UserAssertion[]
+  assertions: readonly UserDefinedCheck[]
 }
 
-const ON_SERVER = 'restored on a server'
+const SERVER_CHECK_NAME = 'restored on a server'
 
 export async function verify(
-  work: Work,
+  vaultContext: VaultSourceContext,
   context: DriverContext,
   manifest: Manifest,
-  { dir }: Pick<Target, 'dir'>,
-  options: VerifyOptions,
-): Promise<Assertion[]> {
-  const archive = await archiveAssertion(manifest, dir)
-  const place = restoredPlace(work)
-  const note = await readNote(dir)
-  if (!place || note?.url === undefined)
-    return [archive, notOnServer('the source has no scratch server, so only the checksums were checked')]
-  if (note.damaged !== undefined) return [archive, notOnServer(note.damaged)]
-  const found = await withVault(work, place, context.signal, async (vault) => {
+  { dir }: Pick<RestoredInstance, 'dir'>,
+  options: VaultVerifyOptions,
+): Promise<VerificationCheck[]> {
+  const archive = await checkArchive(manifest, dir)
+  const endpoint = restoredScratchEndpoint(vaultContext)
+  const journal = await readJournal(dir)
+  if (!endpoint || journal?.url === undefined)
+    return [archive, failedServerCheck('the source has no scratch server, so only the checksums were checked')]
+  if (journal.damaged !== undefined) return [archive, failedServerCheck(journal.damaged)]
+  const found = await withVault(vaultContext, endpoint, context.signal, async (vault) => {
     try {
-      return await onServer(work, context, manifest, vault, options)
+      return await checkRestoredServer(vaultContext, context, manifest, vault, options)
     } catch (error) {
       if (context.signal.aborted || !(error instanceof HoldfastError) || error.retryable) throw error
-      return [notOnServer(messageOf(error))]
+      return [failedServerCheck(messageOf(error))]
     }
   })
-  return [archive, ...found, await sealedAssertion(work)]
+  return [archive, ...found, await checkResealed(vaultContext)]
 }
 
-const notOnServer = (actual: string): Assertion => ({ name: ON_SERVER, ok: false, expected: 'opens with the keys of the source', actual })
+const failedServerCheck = (actual: string): VerificationCheck => ({
+  name: SERVER_CHECK_NAME,
+  ok: false,
+  expected: 'opens with the keys of the source',
+  actual,
+})
 
-async function archiveAssertion({ inventory = {} }: Manifest, dir: string): Promise<Assertion> {
+async function checkArchive({ inventory = {} }: Manifest, dir: string): Promise<VerificationCheck> {
   const text = (facts: object) => JSON.stringify(Object.entries(facts).sort(([a], [b]) => (a < b ? -1 : 1)))
   const expected = text(inventory['snapshot'] ?? {})
-  const actual = await factsOfFile(archiveIn(dir)).then(text, messageOf)
+  const actual = await validateSnapshotFile(snapshotFilePath(dir)).then(text, messageOf)
   return { name: 'archive', ok: actual === expected, expected, actual }
 }
 
-async function onServer(
-  work: Work,
+async function checkRestoredServer(
+  vaultContext: VaultSourceContext,
   context: DriverContext,
   manifest: Manifest,
-  vault: Vault,
-  options: VerifyOptions,
-): Promise<Assertion[]> {
+  vault: VaultClient,
+  options: VaultVerifyOptions,
+): Promise<VerificationCheck[]> {
   context.onProgress({ phase: 'open scratch' })
-  await open(work, vault)
-  const results: Assertion[] = [{ name: ON_SERVER, ok: true, expected: 'opens with the keys of the source', actual: `opened ${vault.url}` }]
-  results.push(...(await compareContents(vault, manifest, options.depth, () => context.onProgress({ phase: 'compare' }))))
-  for (const assertion of options.assertions) results.push(await userAssertion(vault, assertion))
+  await ensureUnsealed(vaultContext, vault)
+  const results: VerificationCheck[] = [
+    { name: SERVER_CHECK_NAME, ok: true, expected: 'opens with the keys of the source', actual: `opened ${vault.url}` },
+  ]
+  results.push(...(await compareInventory(vault, manifest, options.depth, () => context.onProgress({ phase: 'compare' }))))
+  for (const assertion of options.assertions) results.push(await runUserCheck(vault, assertion))
   return results
 }
 
 /** Checks only whether the path exists. The secret's value is never recorded. */
-async function userAssertion(vault: Vault, assertion: UserAssertion): Promise<Assertion> {
-  const words = (there: boolean) => (there ? 'there' : 'not there')
+async function runUserCheck(vault: VaultClient, assertion: UserDefinedCheck): Promise<VerificationCheck> {
+  const describeExistence = (exists: boolean) => (exists ? 'there' : 'not there')
   const { name } = assertion
-  const expected = words(assertion['exists'] !== false)
+  const expected = describeExistence(assertion['exists'] !== false)
   try {
     const { status } = await vault.ask('GET', encodePath(String(assertion['read'])), { accept: [404] })
-    const actual = words(status !== 404)
+    const actual = describeExistence(status !== 404)
     return { name, ok: actual === expected, expected, actual }
   } catch (error) {
     // A failed request fails the check.
@@ -80,8 +87,8 @@ async function userAssertion(vault: Vault, assertion: UserAssertion): Promise<As
   }
 }
 
-async function sealedAssertion(work: Work): Promise<Assertion> {
-  const actual = await sealAgain(work).then(
+async function checkResealed(vaultContext: VaultSourceContext): Promise<VerificationCheck> {
+  const actual = await sealScratch(vaultContext).then(
     () => 'sealed',
     (error: unknown) => messageOf(error),
   )

@@ -1,12 +1,12 @@
 import { get as getPlain } from 'node:http'
 import { get as getSecure } from 'node:https'
 import { messageOf } from '../../core/errors.ts'
-import type { Verdict } from './index.ts'
+import type { ProbeOutcome } from './index.ts'
 
 /** Sends one GET request and compares the status code. Redirects are not followed. */
-export async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<Verdict> {
+export async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
   try {
-    const found = await statusOf(http, signal)
+    const found = await requestStatus(http, signal)
     return { ok: found === status, detail: `status ${found}${found === status ? '' : `, wanted ${status}`}` }
   } catch (error) {
     return { ok: false, detail: messageOf(error) || (error as NodeJS.ErrnoException).code || 'no connection' }
@@ -14,7 +14,7 @@ export async function checkHttp({ http, status }: { http: string; status: number
 }
 
 // `fetch` is not used, because it reuses connections, and a connection from before the DNS change still leads to the old site.
-function statusOf(url: string, signal: AbortSignal): Promise<number> {
+function requestStatus(url: string, signal: AbortSignal): Promise<number> {
   const get = url.startsWith('https:') ? getSecure : getPlain
   return new Promise((resolve, reject) => {
     const request = get(url, { agent: false, signal }, (reply) => {

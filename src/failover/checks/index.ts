@@ -5,17 +5,17 @@ import { HoldfastError } from '../../core/errors.ts'
 import { checkHttp } from './http.ts'
 import { checkSql } from './sql.ts'
 
-export interface Verdict {
+export interface ProbeOutcome {
   ok: boolean
   detail: string
 }
 
-export interface CheckResult extends Verdict {
+export interface ServiceCheckResult extends ProbeOutcome {
   name: string
   seconds: number
 }
 
-export interface CheckOptions {
+export interface ServiceCheckOptions {
   /** Connection string of the site that should be the primary. Required only for SQL checks. */
   connection?: string
   /** Timeout of one attempt. Default: 10 s. */
@@ -30,31 +30,40 @@ export interface CheckOptions {
  * @throws CANCELLED if `signal` aborts.
  * @throws CONFIG_INVALID if there is a SQL check and no `connection`.
  */
-export async function runChecks(checks: CheckConfig[], options: CheckOptions, signal: AbortSignal): Promise<CheckResult[]> {
+export async function runServiceChecks(
+  checks: CheckConfig[],
+  options: ServiceCheckOptions,
+  signal: AbortSignal,
+): Promise<ServiceCheckResult[]> {
   return Promise.all(checks.map((check) => runCheck(check, options, signal)))
 }
 
-async function runCheck(check: CheckConfig, options: CheckOptions, signal: AbortSignal): Promise<CheckResult> {
+async function runCheck(check: CheckConfig, options: ServiceCheckOptions, signal: AbortSignal): Promise<ServiceCheckResult> {
   const name = 'http' in check ? `GET ${withoutSecrets(check.http)}` : check.sql
   const startedAt = performance.now()
   const seconds = () => Math.round(performance.now() - startedAt) / 1000
-  for (let looks = 1; ; looks++) {
-    const { ok, detail } = await look(check, options, signal)
+  for (let attempts = 1; ; attempts++) {
+    const { ok, detail } = await probeOnce(check, options, signal)
     if (signal.aborted) throw new HoldfastError('CANCELLED', `the check ${name} was cancelled`, { object: name, cause: signal.reason })
     if (ok || seconds() * 1000 >= (options.settleMs ?? 0))
-      return { name, ok, detail: looks > 1 ? `${detail} (look ${looks})` : detail, seconds: seconds() }
+      return { name, ok, detail: attempts > 1 ? `${detail} (look ${attempts})` : detail, seconds: seconds() }
     await delay(250, undefined, { signal }).catch(() => {})
   }
 }
 
-async function look(check: CheckConfig, { connection, timeoutMs = 10_000 }: CheckOptions, signal: AbortSignal): Promise<Verdict> {
-  const late = AbortSignal.timeout(timeoutMs)
-  const either = AbortSignal.any([signal, late])
-  const verdict = 'http' in check ? await checkHttp(check, either) : await checkSql(check, needed(connection, check.sql), either, timeoutMs)
-  return late.aborted && !verdict.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : verdict
+async function probeOnce(
+  check: CheckConfig,
+  { connection, timeoutMs = 10_000 }: ServiceCheckOptions,
+  signal: AbortSignal,
+): Promise<ProbeOutcome> {
+  const timeout = AbortSignal.timeout(timeoutMs)
+  const either = AbortSignal.any([signal, timeout])
+  const verdict =
+    'http' in check ? await checkHttp(check, either) : await checkSql(check, requireConnection(connection, check.sql), either, timeoutMs)
+  return timeout.aborted && !verdict.ok ? { ok: false, detail: `no answer within ${timeoutMs / 1000} s` } : verdict
 }
 
-function needed(connection: string | undefined, sql: string): string {
+function requireConnection(connection: string | undefined, sql: string): string {
   if (connection) return connection
   throw new HoldfastError('CONFIG_INVALID', `Cannot run the check ${sql}: it has no database`, { object: 'checks' })
 }

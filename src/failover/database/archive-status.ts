@@ -10,11 +10,11 @@ import type { ArchivePush } from './drain.ts'
 import { type Site, siteUser } from './site.ts'
 
 /** Matches a segment, a partial segment from a promotion, or a timeline history file. */
-const ARCHIVED = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/
+const ARCHIVABLE_FILE = /^([0-9A-F]{8})([0-9A-F]{16}(\.partial)?|\.history)$/
 const statusFolder = (walDir: string): string => join(walDir, 'archive_status')
 
 /** Lists the files that are ready and not archived yet, sorted by name. Throws if the directory cannot be read. */
-export async function waitingIn(walDir: string): Promise<string[]> {
+export async function listUnarchivedWal(walDir: string): Promise<string[]> {
   const names = await readdir(statusFolder(walDir))
   return names
     .filter((name) => name.endsWith('.ready'))
@@ -22,7 +22,7 @@ export async function waitingIn(walDir: string): Promise<string[]> {
     .sort()
 }
 
-export interface Inherited {
+export interface InheritedWalOptions {
   /** The data directory. Its server must be stopped. */
   dir: string
   /** The site's data directory from before the rebuild. Files that were unarchived there stay unarchived. */
@@ -37,10 +37,10 @@ export interface Inherited {
  * pg_rewind leaves them without a status file, and the last segment differs from its archived version. After a promotion the server would
  * retry that segment forever and archive nothing else.
  */
-export async function settleInherited({ dir, before, timeline }: Inherited): Promise<void> {
+export async function markInheritedWalArchived({ dir, before, timeline }: InheritedWalOptions): Promise<void> {
   const walDir = join(dir, 'pg_wal')
-  const waiting = new Set(before ? await waitingIn(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
-  const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVED.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
+  const waiting = new Set(before ? await listUnarchivedWal(join(before, 'pg_wal')).catch(ifMissing<string[]>([])) : [])
+  const older = (await readdir(walDir)).filter((name) => Number.parseInt(ARCHIVABLE_FILE.exec(name)?.[1] ?? 'FFFFFFFF', 16) < timeline)
   await mkdir(statusFolder(walDir), { recursive: true, mode: 0o700 })
   const { uid, gid } = await stat(walDir)
   await chown(statusFolder(walDir), uid, gid)
@@ -63,7 +63,7 @@ export async function markArchived(walDir: string, name: string): Promise<void> 
 }
 
 /** Reads a setting with `postgres -C`. The server does not have to be running. */
-export async function settingOf(site: Site, name: string): Promise<string> {
+export async function readSiteSetting(site: Site, name: string): Promise<string> {
   const config = site.configDir ? ['-c', `config_file=${join(site.configDir, 'postgresql.conf')}`] : []
   const args = ['-D', site.dataDir, ...config, '-C', name]
   const { stdout } = await run({ program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: '/' }, { signal: site.signal })
@@ -71,13 +71,13 @@ export async function settingOf(site: Site, name: string): Promise<string> {
 }
 
 /** Returns a function that builds the site's `archive_command` for a file, or undefined if the site does not archive with a command. */
-export async function ownArchivePush(site: Site): Promise<ArchivePush | undefined> {
-  if ((await settingOf(site, 'archive_mode')) === 'off') return undefined
-  const template = await settingOf(site, 'archive_command')
+export async function readArchiveCommand(site: Site): Promise<ArchivePush | undefined> {
+  if ((await readSiteSetting(site, 'archive_mode')) === 'off') return undefined
+  const template = await readSiteSetting(site, 'archive_command')
   if (template === '' || template === '(disabled)') return undefined
   return ({ name, path, pgPath }) => ({
     program: 'sh',
-    args: ['-c', expand(template, { p: path, f: name })],
+    args: ['-c', expandCommandTemplate(template, { p: path, f: name })],
     // PostgreSQL also runs the command in the data directory. pgBackRest is pointed at `pgPath` because it needs the control file, which
     // fencing renames.
     cwd: site.dataDir,
@@ -86,6 +86,6 @@ export async function ownArchivePush(site: Site): Promise<ArchivePush | undefine
 }
 
 /** Expands placeholders such as `%p`, `%f` and `%%` in the same way as PostgreSQL. */
-export function expand(template: string, values: Record<string, string>): string {
+export function expandCommandTemplate(template: string, values: Record<string, string>): string {
   return template.replace(/%(.)/g, (whole, letter: string) => (letter === '%' ? '%' : (values[letter] ?? whole)))
 }

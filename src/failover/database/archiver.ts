@@ -1,8 +1,8 @@
-import type { Finding } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/driver.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { type Site, withSite } from './site.ts'
 
-interface Archiver {
+interface ArchiverRow {
   mode: string
   configured: boolean
   /** False for a standby with `archive_mode = on`. It archives nothing, and its statistics date from its time as a primary. */
@@ -16,7 +16,7 @@ interface Archiver {
   old: boolean
 }
 
-const ARCHIVER = `
+const ARCHIVER_SQL = `
   select current_setting('archive_mode') as mode,
     current_setting('archive_command') not in ('', '(disabled)') or coalesce(current_setting('archive_library', true), '') <> '' as configured,
     current_setting('archive_mode') = 'always' or (current_setting('archive_mode') = 'on' and not pg_is_in_recovery()) as sends,
@@ -29,30 +29,33 @@ const ARCHIVER = `
     from pg_ls_archive_statusdir() where name like '%.ready') as waiting`
 
 /** A busy server always has a segment waiting. The archiver counts as behind only if a segment has waited longer than this. */
-const BEHIND_SECONDS = 60
+const MAX_ARCHIVE_DELAY_SECONDS = 60
 
-export function archiverOf(site: Site): Promise<Finding> {
-  return withSite(site, (client) => archiverIn(client, site))
+export function checkSiteArchiver(site: Site): Promise<HealthCheckResult> {
+  return withSite(site, (client) => checkArchiverWithClient(client, site))
 }
 
-export async function archiverIn(client: Client, site: Pick<Site, 'name' | 'dataDir'>): Promise<Finding> {
-  const { rows } = await client.query<Archiver>(ARCHIVER)
-  const found = rows[0] as Archiver
+export async function checkArchiverWithClient(client: Client, site: Pick<Site, 'name' | 'dataDir'>): Promise<HealthCheckResult> {
+  const { rows } = await client.query<ArchiverRow>(ARCHIVER_SQL)
+  const found = rows[0] as ArchiverRow
   const name = `archive of ${site.name}`
-  const ill = (detail: string, next: string): Finding => ({ name, ok: false, detail, next })
+  const failed = (detail: string, next: string): HealthCheckResult => ({ name, ok: false, detail, next })
   if (found.mode === 'off') return { name, ok: true, detail: 'archive_mode is off' }
   if (!found.configured)
-    return ill(`archive_mode is ${found.mode} and archive_command is empty: WAL is kept until the disk is full`, 'set archive_command')
+    return failed(`archive_mode is ${found.mode} and archive_command is empty: WAL is kept until the disk is full`, 'set archive_command')
   if (!found.sends) return { name, ok: true, detail: 'it begins to archive when it becomes the primary' }
   const backlog = `${found.count} WAL segments wait to be archived, the oldest for ${found.seconds} s`
   if (found.failing)
-    return ill(`archiving ${found.failedWal} fails: last tried at ${found.failedAt?.toISOString()}; ${backlog}`, nextOf(found, site))
-  if (found.count > 0 && found.seconds > BEHIND_SECONDS)
-    return ill(backlog, 'find out why archive_command is slow: until it has caught up, the newest moments cannot be recovered')
+    return failed(
+      `archiving ${found.failedWal} fails: last tried at ${found.failedAt?.toISOString()}; ${backlog}`,
+      archiverFailureHint(found, site),
+    )
+  if (found.count > 0 && found.seconds > MAX_ARCHIVE_DELAY_SECONDS)
+    return failed(backlog, 'find out why archive_command is slow: until it has caught up, the newest moments cannot be recovered')
   return { name, ok: true, detail: found.count === 0 ? 'the archive has every finished segment' : backlog }
 }
 
-function nextOf({ failedWal, old }: Archiver, { dataDir }: Pick<Site, 'dataDir'>): string {
+function archiverFailureHint({ failedWal, old }: ArchiverRow, { dataDir }: Pick<Site, 'dataDir'>): string {
   const log = 'read the output of archive_command in the log of PostgreSQL'
   if (!old) return log
   const status = `${dataDir}/pg_wal/archive_status/${failedWal}`

@@ -3,16 +3,16 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { type Site, withSite } from './site.ts'
 
-export interface Canary {
+export interface CanaryRow {
   at: string
   epoch: number
   note: string
 }
 
-const CREATE = `create schema if not exists holdfast;
+const CREATE_TABLE_SQL = `create schema if not exists holdfast;
 create table if not exists holdfast.canary (at timestamptz not null, epoch bigint not null, note text not null)`
 
-interface Note {
+interface CanaryValues {
   epoch: number
   note: string
 }
@@ -23,9 +23,9 @@ interface Note {
  * @returns The row, and the WAL position after the commit.
  * @throws SOURCE_UNFIT if an untrusted role has attached code to the table.
  */
-export async function writeCanary(site: Site, note: Note): Promise<Canary & { lsn: string }> {
+export async function writeCanary(site: Site, note: CanaryValues): Promise<CanaryRow & { lsn: string }> {
   return withSite(site, async (client) => {
-    await prepare(client)
+    await ensureCanaryTable(client)
     const row = await insert(client, note)
     const {
       rows: [end],
@@ -39,31 +39,34 @@ export async function writeCanary(site: Site, note: Note): Promise<Canary & { ls
  *
  * @throws CHECK_FAILED if the commit takes longer than `timeoutMs`. The session is then terminated, and the row may exist.
  */
-export async function writeAsClients(site: Site, note: Note, timeoutMs = 10_000): Promise<Canary> {
+export async function writeCanaryAsClient(site: Site, note: CanaryValues, timeoutMs = 10_000): Promise<CanaryRow> {
   return withSite(site, async (client) => {
-    await prepare(client)
+    await ensureCanaryTable(client)
     const { rows } = await client.query<{ pid: number }>('select pg_backend_pid() as pid')
     await client.query('reset synchronous_commit')
-    const late = AbortSignal.timeout(timeoutMs)
+    const timeout = AbortSignal.timeout(timeoutMs)
     const written = insert(client, note)
     written.catch(() => {})
-    const row = await Promise.race([written, new Promise<undefined>((resolve) => late.addEventListener('abort', () => resolve(undefined)))])
+    const row = await Promise.race([
+      written,
+      new Promise<undefined>((resolve) => timeout.addEventListener('abort', () => resolve(undefined))),
+    ])
     if (row) return row
-    throw await endWaiting(site, (rows[0] as { pid: number }).pid, timeoutMs)
+    throw await terminateBlockedWrite(site, (rows[0] as { pid: number }).pid, timeoutMs)
   })
 }
 
 /** Creates the table if it is missing. Sets `synchronous_commit = local`, because there may be no standby after a failover. */
-async function prepare(client: Client): Promise<void> {
+async function ensureCanaryTable(client: Client): Promise<void> {
   await client.query('set synchronous_commit = local')
-  if (!(await isThere(client))) await client.query(CREATE)
+  if (!(await hasSafeCanaryTable(client))) await client.query(CREATE_TABLE_SQL)
 }
 
 /**
  * `plain` is true if the owner is trusted, or if reading and inserting rows cannot run the owner's code. OIDs of user-defined types start
  * at 16384.
  */
-const LOOK = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
+const INSPECT_TABLE_SQL = `select o.rolname as owner, o.rolsuper or o.rolname = current_user or (
     c.relkind = 'r'
     and not exists (select from pg_trigger t where t.tgrelid = c.oid) and not exists (select from pg_rewrite r where r.ev_class = c.oid)
     and not exists (select from pg_attribute a where a.attrelid = c.oid and not a.attisdropped and (a.atthasdef or a.atttypid >= 16384))
@@ -77,8 +80,8 @@ const LOOK = `select o.rolname as owner, o.rolsuper or o.rolname = current_user 
  * @throws SOURCE_UNFIT if another role, such as the database owner, owns the table and has attached code that would run with this role's
  *   privileges.
  */
-async function isThere(client: Client): Promise<boolean> {
-  const { rows } = await client.query<{ owner: string; plain: boolean }>(LOOK)
+async function hasSafeCanaryTable(client: Client): Promise<boolean> {
+  const { rows } = await client.query<{ owner: string; plain: boolean }>(INSPECT_TABLE_SQL)
   if (!rows[0] || rows[0].plain) return rows[0] !== undefined
   throw new HoldfastError(
     'SOURCE_UNFIT',
@@ -90,10 +93,10 @@ async function isThere(client: Client): Promise<boolean> {
   )
 }
 
-async function insert(client: Client, { epoch, note }: Note): Promise<Canary> {
+async function insert(client: Client, { epoch, note }: CanaryValues): Promise<CanaryRow> {
   // Lock the table before inspecting it, so that no trigger can be added between the check and the insert.
   await client.query('begin; lock table holdfast.canary in row exclusive mode')
-  await isThere(client)
+  await hasSafeCanaryTable(client)
   const {
     rows: [row],
   } = await client.query<{ at: Date }>('insert into holdfast.canary values (clock_timestamp(), $1, $2) returning at', [epoch, note])
@@ -101,7 +104,7 @@ async function insert(client: Client, { epoch, note }: Note): Promise<Canary> {
   return { at: (row as { at: Date }).at.toISOString(), epoch, note }
 }
 
-async function endWaiting(site: Site, pid: number, timeoutMs: number): Promise<HoldfastError> {
+async function terminateBlockedWrite(site: Site, pid: number, timeoutMs: number): Promise<HoldfastError> {
   const names = await withSite(site, async (other) => {
     const { rows } = await other.query<{ names: string }>(
       "select current_setting('synchronous_standby_names') as names, pg_terminate_backend($1)",
@@ -119,9 +122,9 @@ async function endWaiting(site: Site, pid: number, timeoutMs: number): Promise<H
 }
 
 /** Returns the newest row, or undefined if there is none. Also works on a standby. */
-export async function readCanary(site: Site): Promise<Canary | undefined> {
+export async function readCanary(site: Site): Promise<CanaryRow | undefined> {
   return withSite(site, async (client) => {
-    if (!(await isThere(client))) return undefined
+    if (!(await hasSafeCanaryTable(client))) return undefined
     const {
       rows: [row],
     } = await client.query<{ at: Date; epoch: string; note: string }>(
@@ -134,9 +137,9 @@ export async function readCanary(site: Site): Promise<Canary | undefined> {
 /**
  * Returns true if the site has exactly this row. Comparing with the newest row is unreliable, because the clocks of the sites may differ.
  */
-export async function hasCanary(site: Site, { at, epoch, note }: Canary): Promise<boolean> {
+export async function hasCanary(site: Site, { at, epoch, note }: CanaryRow): Promise<boolean> {
   return withSite(site, async (client) => {
-    if (!(await isThere(client))) return false
+    if (!(await hasSafeCanaryTable(client))) return false
     const same = "epoch = $1 and note = $2 and date_trunc('milliseconds', at) = $3"
     return (await client.query(`select from holdfast.canary where ${same} limit 1`, [epoch, note, at])).rows.length > 0
   })

@@ -7,7 +7,7 @@ import { run } from '../../process/run.ts'
 import { pathExists } from '../../storage/missing.ts'
 import type { Site } from './site.ts'
 
-export interface ControlData {
+export interface SiteControlData {
   /** Cluster state, such as `shut down`, `in production` or `in archive recovery`. */
   state: string
   systemId: string
@@ -24,18 +24,18 @@ export interface ControlData {
 }
 
 export const controlFile = (site: { dataDir: string }): string => join(site.dataDir, 'global', 'pg_control')
-export const pinnedFile = (site: { dataDir: string }): string => `${controlFile(site)}.fenced`
+export const blockedControlFile = (site: { dataDir: string }): string => `${controlFile(site)}.fenced`
 
 /** Returns true if fencing has renamed the control file, so that the server cannot start. */
-export async function isPinned(site: { dataDir: string }): Promise<boolean> {
-  return !(await pathExists(controlFile(site))) && (await pathExists(pinnedFile(site)))
+export async function isStartBlocked(site: { dataDir: string }): Promise<boolean> {
+  return !(await pathExists(controlFile(site))) && (await pathExists(blockedControlFile(site)))
 }
 
 /**
  * Parses the output of pg_controldata in the C locale.
  * @throws INTEGRITY if a required line is missing.
  */
-export function parseControlData(text: string): ControlData {
+export function parseControlData(text: string): SiteControlData {
   const raw: Record<string, string> = {}
   for (const line of text.split('\n')) {
     const [, label, value] = /^([^:]+):\s*(.*)$/.exec(line) ?? []
@@ -67,8 +67,8 @@ export function parseControlData(text: string): ControlData {
  * Runs pg_controldata for the site.
  * @throws NOT_FOUND if the data directory has no control file under either name.
  */
-export async function readControlData(site: Site): Promise<ControlData> {
-  return withControlView(site, async (dir) => {
+export async function readSiteControlData(site: Site): Promise<SiteControlData> {
+  return withControlFileDir(site, async (dir) => {
     const { stdout } = await run(
       { program: join(site.binDir, 'pg_controldata'), args: ['-D', dir], env: { LC_ALL: 'C' } },
       { signal: site.signal, timeoutMs: 30_000 },
@@ -83,9 +83,9 @@ export async function readControlData(site: Site): Promise<ControlData> {
  *
  * @throws NOT_FOUND if the data directory has no control file under either name.
  */
-export async function withControlView<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
+export async function withControlFileDir<T>(site: { dataDir: string }, use: (dir: string) => Promise<T>): Promise<T> {
   if (await pathExists(controlFile(site))) return use(site.dataDir)
-  if (!(await pathExists(pinnedFile(site)))) {
+  if (!(await pathExists(blockedControlFile(site)))) {
     throw new HoldfastError('NOT_FOUND', `${site.dataDir} has no control file of PostgreSQL`, {
       object: site.dataDir,
       next: 'correct dataDir in holdfast.yaml, or mount its disk',
@@ -94,7 +94,7 @@ export async function withControlView<T>(site: { dataDir: string }, use: (dir: s
   const view = await mkdtemp(join(tmpdir(), 'holdfast-control-'))
   try {
     await mkdir(join(view, 'global'))
-    await copyFile(pinnedFile(site), controlFile({ dataDir: view }))
+    await copyFile(blockedControlFile(site), controlFile({ dataDir: view }))
     // The programs that read the copy run as the owner of the cluster.
     const { uid, gid } = await stat(site.dataDir)
     if (process.getuid?.() === 0)

@@ -3,7 +3,7 @@ import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 
 /** Throws SPACE_SHORT if the parent directory of `dataDir` has less than `needed` bytes free. */
-export async function requireFree(dataDir: string, needed: number, what: string): Promise<void> {
+export async function requireFreeSpace(dataDir: string, needed: number, what: string): Promise<void> {
   const folder = dirname(dataDir)
   const disk = await statfs(folder)
   const free = disk.bavail * disk.bsize

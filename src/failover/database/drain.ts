@@ -7,14 +7,14 @@ import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { markArchived, waitingIn } from './archive-status.ts'
-import { type ControlData, readControlData, withControlView } from './control-data.ts'
-import { pidsOf, type Site, siteUser, withSite } from './site.ts'
-import { assembleForward, segmentBytesOf } from './wal-files.ts'
+import { markArchived, listUnarchivedWal } from './archive-status.ts'
+import { type SiteControlData, readSiteControlData, withControlFileDir } from './control-data.ts'
+import { listSitePids, type Site, siteUser, withSite } from './site.ts'
+import { collectSegments, readSegmentBytes } from './wal-files.ts'
 import { parseLsn } from './wal-position.ts'
 
 /** A file in pg_wal to be archived. */
-export interface WalFile {
+export interface WalFileToArchive {
   name: string
   path: string
   /** A directory that contains `global/pg_control`, for programs that read it. In the data directory, fencing may have renamed the file. */
@@ -25,9 +25,9 @@ export interface WalFile {
  * Builds the command that archives one file, like `archive_command` but with an absolute path. The command runs as the site's operating
  * system user unless it names another.
  */
-export type ArchivePush = (file: WalFile) => Command
+export type ArchivePush = (file: WalFileToArchive) => Command
 
-export interface Drained {
+export interface DrainResult {
   /** False if the pg_wal of the old primary cannot be read, with the reason in `why`. Only archived and streamed WAL is available then. */
   reachable: boolean
   why?: string
@@ -60,8 +60,8 @@ const SEGMENT = /^[0-9A-F]{24}$/
  *
  * @throws FENCE_UNPROVEN if the site is still running.
  */
-export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<Drained> {
-  const pids = await pidsOf(site)
+export async function drainArchive(site: Site, push: ArchivePush, { arrived = false }: DrainOptions = {}): Promise<DrainResult> {
+  const pids = await listSitePids(site)
   if (pids.length > 0)
     throw new HoldfastError('FENCE_UNPROVEN', `site ${site.name} still runs (process ${pids.join(', ')}), so its log may still grow`, {
       object: site.dataDir,
@@ -69,11 +69,11 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
   const walDir = join(site.dataDir, 'pg_wal')
   const work = await mkdtemp(join(tmpdir(), 'holdfast-drain-'))
   try {
-    const found = await remaining(site, walDir, join(work, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
+    const found = await findRemainingWal(site, walDir, join(work, 'wal')).catch((error: unknown) => ({ why: messageOf(error) }))
     if ('why' in found) return { reachable: false, why: `Cannot read ${walDir}: ${found.why}`, segments: [] }
     const { partial, lastRecord, timeline } = found
     const names = found.names.filter((name) => !arrived || name !== partial)
-    await pushAll(site, names, push)
+    await archiveFiles(site, names, push)
     return { reachable: true, segments: names, timeline, ...(partial ? { partial } : {}), ...(lastRecord ? { lastRecord } : {}) }
   } finally {
     await rm(work, { recursive: true, force: true })
@@ -81,51 +81,51 @@ export async function drainArchive(site: Site, push: ArchivePush, { arrived = fa
 }
 
 /** Archives the finished files that a stopped site had not archived yet, and returns their names. Skips the partly filled last segment. */
-export async function pushWaiting(site: Site, push: ArchivePush): Promise<string[]> {
-  const names = await waitingIn(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
-  await pushAll(site, names, push)
+export async function archiveReadyFiles(site: Site, push: ArchivePush): Promise<string[]> {
+  const names = await listUnarchivedWal(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
+  await archiveFiles(site, names, push)
   return names
 }
 
 /** After this many failures, the archive is assumed to be at fault rather than single files. */
-const REFUSALS = 3
+const MAX_ARCHIVE_FAILURES = 3
 
 /** Archives the files in order. Continues after a rejected file, and throws the first error at the end. */
-async function pushAll(site: Site, names: string[], push: ArchivePush): Promise<void> {
+async function archiveFiles(site: Site, names: string[], push: ArchivePush): Promise<void> {
   const walDir = join(site.dataDir, 'pg_wal')
-  const refused: unknown[] = []
-  await withControlView(site, async (pgPath) => {
+  const errors: unknown[] = []
+  await withControlFileDir(site, async (pgPath) => {
     for (const name of names) {
       const command = { user: siteUser(site), cwd: '/', ...push({ name, path: join(walDir, name), pgPath }) }
       try {
         await run(command, { signal: site.signal, timeoutMs: 120_000 })
         await markArchived(walDir, name)
       } catch (error) {
-        refused.push(error)
+        errors.push(error)
         const { code } = error as { code?: string }
-        if (code !== 'PROCESS_FAILED' || refused.length === REFUSALS) break
+        if (code !== 'PROCESS_FAILED' || errors.length === MAX_ARCHIVE_FAILURES) break
       }
     }
   })
-  if (refused.length > 0) throw refused[0]
+  if (errors.length > 0) throw errors[0]
 }
 
-interface Remaining {
+interface RemainingWal {
   names: string[]
   partial?: string
   lastRecord?: string
   timeline: number
 }
 
-async function remaining(site: Site, walDir: string, links: string): Promise<Remaining> {
-  const control = await readControlData(site)
-  const segmentBytes = await segmentBytesOf(walDir)
+async function findRemainingWal(site: Site, walDir: string, links: string): Promise<RemainingWal> {
+  const control = await readSiteControlData(site)
+  const segmentBytes = await readSegmentBytes(walDir)
   if (segmentBytes === undefined) throw new Error('it has no WAL')
-  const ready = await waitingIn(walDir)
+  const ready = await listUnarchivedWal(walDir)
   const done = new Set(await readdir(join(walDir, 'archive_status')))
-  await assembleForward({ walDir, timeline: control.timeline }, parseLsn(control.redoLsn), segmentBytes, links)
+  await collectSegments({ walDir, timeline: control.timeline }, parseLsn(control.redoLsn), segmentBytes, links)
   const written = (await readdir(links)).sort()
-  const lastRecord = await lastRecordIn(site, links, written, control)
+  const lastRecord = await findLastRecordLsn(site, links, written, control)
   const unsent = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
   // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
   const names = [...ready.filter((name) => !SEGMENT.test(name)), ...ready.filter((name) => SEGMENT.test(name)), ...unsent]
@@ -137,7 +137,7 @@ async function remaining(site: Site, walDir: string, links: string): Promise<Rem
  * Returns the LSN of the last record. At the end of the WAL, pg_waldump exits with 1 and names the last readable record. It does not if the
  * WAL ends with a full segment, so the fallback reads the last line of its output.
  */
-async function lastRecordIn(site: Site, folder: string, written: string[], control: ControlData): Promise<string> {
+async function findLastRecordLsn(site: Site, folder: string, written: string[], control: SiteControlData): Promise<string> {
   const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
   const dump = (script: string, words: string[]) =>
     run({ program: 'sh', args: ['-c', script, 'sh', ...waldump, ...words], env: { LC_ALL: 'C' } }, { signal: site.signal })
@@ -170,15 +170,15 @@ export async function awaitReplayEnd(
   const { quietMs, mustPass } = options
   let last: ReplayEnd | undefined
   let since = Date.now()
-  const look = async (): Promise<ReplayEnd | false> => {
-    const now = await replayOf(standby)
+  const poll = async (): Promise<ReplayEnd | false> => {
+    const now = await readReplayPosition(standby)
     if (mustPass !== undefined && parseLsn(now.replayedLsn) > parseLsn(mustPass)) return { ...now, reached: true }
     if (last?.replayedLsn !== now.replayedLsn || last.receivedLsn !== now.receivedLsn) since = Date.now()
     last = now
     return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
   }
   try {
-    return await until(look, {
+    return await until(poll, {
       timeoutMs: options.timeoutMs ?? 120_000,
       everyMs: 50,
       what: `site ${standby.name} to replay all there is`,
@@ -191,7 +191,7 @@ export async function awaitReplayEnd(
   }
 }
 
-async function replayOf(standby: Site): Promise<ReplayEnd> {
+async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
   const row = await withSite(
     standby,
     async (client) =>

@@ -1,51 +1,51 @@
 import { readFile } from 'node:fs/promises'
 import { setTimeout as delay } from 'node:timers/promises'
-import { happens } from '../../process/wait.ts'
-import { ownArchivePush } from './archive-status.ts'
-import { readControlData } from './control-data.ts'
+import { becomesTrue } from '../../process/wait.ts'
+import { readArchiveCommand } from './archive-status.ts'
+import { readSiteControlData } from './control-data.ts'
 import { assertEpoch } from './epoch.ts'
-import { pidsOf, type Site } from './site.ts'
+import { listSitePids, type Site } from './site.ts'
 
-interface Left {
+interface ServerProcess {
   pid: number
   /** The process title, such as `postgres: east: archiver archiving 00000001…`. */
   title: string
 }
 
-const ARCHIVER = /^postgres: (.*: )?archiver\b/
+const ARCHIVER_TITLE = /^postgres: (.*: )?archiver\b/
 /** Processes that exit when their own work is done. All others wait for a client or a standby, possibly forever. */
-const OWN_WORK = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
+const SELF_TERMINATING_TITLE = /^postgres: (.*: )?(archiver|checkpointer|background writer|walwriter|logger|stats collector|io worker)\b/
 
-async function leftOf(site: Site): Promise<Left[]> {
-  const titles = (await pidsOf(site)).map(async (pid) => {
+async function listServerProcesses(site: Site): Promise<ServerProcess[]> {
+  const titles = (await listSitePids(site)).map(async (pid) => {
     const line = await readFile(`/proc/${pid}/cmdline`, 'utf8').catch(() => '')
     return { pid, title: line.replaceAll('\0', ' ').trim() }
   })
   return (await Promise.all(titles)).filter(({ title }) => title !== '')
 }
 
-export async function saysShutDown(site: Site): Promise<boolean> {
-  return (await readControlData(site)).state === 'shut down'
+export async function isCleanlyShutDown(site: Site): Promise<boolean> {
+  return (await readSiteControlData(site)).state === 'shut down'
 }
 
 /**
  * The title of a WAL sender includes its position. If the title does not change for this long, the sender is waiting for a hung standby.
  */
-const STILL_MS = 3_000
+const STALLED_AFTER_MS = 3_000
 
 /** Waits until all server processes have exited, the remaining processes are stalled on a client or standby, or `timeoutMs` has passed. */
-export async function awaitOwnEnd(site: Site, timeoutMs: number): Promise<void> {
+export async function awaitServerExit(site: Site, timeoutMs: number): Promise<void> {
   let seen = ''
   let since = Date.now()
   const settled = async () => {
-    const left = await leftOf(site)
-    const others = left.filter(({ title }) => title.startsWith('postgres: ') && !OWN_WORK.test(title))
+    const left = await listServerProcesses(site)
+    const others = left.filter(({ title }) => title.startsWith('postgres: ') && !SELF_TERMINATING_TITLE.test(title))
     const now = others.map(({ title }) => title).join()
     if (now !== seen) since = Date.now()
     seen = now
-    return left.length === 0 || (others.length > 0 && Date.now() - since >= STILL_MS)
+    return left.length === 0 || (others.length > 0 && Date.now() - since >= STALLED_AFTER_MS)
   }
-  await happens(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
+  await becomesTrue(settled, { timeoutMs, what: `site ${site.name} to end`, signal: site.signal })
 }
 
 /**
@@ -54,9 +54,9 @@ export async function awaitOwnEnd(site: Site, timeoutMs: number): Promise<void> 
  * A stopping server would otherwise archive its whole backlog while clients wait. The archiver finishes its current segment, and the rest
  * is drained once the other site serves clients. Does nothing if the site has no `archive_command` for Holdfast to drain with.
  */
-export function releaseArchiver(site: Site, epoch: number): { end(): Promise<void> } {
+export function stopArchiverEarly(site: Site, epoch: number): { end(): Promise<void> } {
   const stopped = new AbortController()
-  const watching = watch(site, epoch, stopped.signal).catch(() => {})
+  const watching = terminateArchiverAfterCheckpoint(site, epoch, stopped.signal).catch(() => {})
   return {
     async end() {
       stopped.abort()
@@ -65,11 +65,11 @@ export function releaseArchiver(site: Site, epoch: number): { end(): Promise<voi
   }
 }
 
-async function watch(site: Site, epoch: number, signal: AbortSignal): Promise<void> {
-  if (!(await ownArchivePush(site))) return
+async function terminateArchiverAfterCheckpoint(site: Site, epoch: number, signal: AbortSignal): Promise<void> {
+  if (!(await readArchiveCommand(site))) return
   while (!signal.aborted) {
-    const archiver = (await leftOf(site)).find(({ title }) => ARCHIVER.test(title))
-    if (archiver && (await saysShutDown(site))) {
+    const archiver = (await listServerProcesses(site)).find(({ title }) => ARCHIVER_TITLE.test(title))
+    if (archiver && (await isCleanlyShutDown(site))) {
       await assertEpoch(site, epoch)
       process.kill(archiver.pid, 'SIGTERM')
       return

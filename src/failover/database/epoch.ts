@@ -8,11 +8,11 @@
 import { chmod, mkdir, readFile, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { type Command, describe } from '../../process/command.ts'
+import { type Command, describeCommand } from '../../process/command.ts'
 import { type RunOptions, type RunResult, run } from '../../process/run.ts'
 import { syncFolder, writeSynced } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { killHolders } from './lock-holders.ts'
+import { killLockHolders } from './lock-holders.ts'
 
 /** The fields of a site that the epoch functions need. */
 export interface EpochSite {
@@ -25,28 +25,28 @@ export const epochFolder = (site: { dataDir: string }): string => `${site.dataDi
 const lockFile = (site: { dataDir: string }) => join(epochFolder(site), 'lock')
 const epochFile = (site: { dataDir: string }) => join(epochFolder(site), 'epoch')
 
-const BUSY = 75
-const STALE = 76
+const EXIT_BUSY = 75
+const EXIT_STALE = 76
 /** Prefix on stderr that distinguishes a refusal by the guard script from a command with the same exit code. */
-const MARK = 'holdfast-epoch:'
+const GUARD_MESSAGE_PREFIX = 'holdfast-epoch:'
 
 // The lock is on descriptor 9, opened for reading so that any user may take it.
-const PREAMBLE = `folder=$1 epoch=$2 wait=$3; shift 3
+const LOCK_SCRIPT = `folder=$1 epoch=$2 wait=$3; shift 3
 exec 9<"$folder/lock" || exit 1
-flock -x -w "$wait" 9 || { echo "${MARK} busy" >&2; exit ${BUSY}; }
+flock -x -w "$wait" 9 || { echo "${GUARD_MESSAGE_PREFIX} busy" >&2; exit ${EXIT_BUSY}; }
 now=$(cat "$folder/epoch" 2>/dev/null || echo 0)`
-const CHECKED = `${PREAMBLE}
-[ "$now" = "$epoch" ] || { echo "${MARK} is $now" >&2; exit ${STALE}; }`
+const CHECK_EPOCH_SCRIPT = `${LOCK_SCRIPT}
+[ "$now" = "$epoch" ] || { echo "${GUARD_MESSAGE_PREFIX} is $now" >&2; exit ${EXIT_STALE}; }`
 // With `exec`, the command inherits the lock and holds it exactly as long as it runs.
-const GUARD = `${CHECKED}
+const GUARD_SCRIPT = `${CHECK_EPOCH_SCRIPT}
 exec "$@"`
 // A server that inherited the descriptor would hold the lock forever, so the shell holds it instead. The shell traps the SIGTERM that
 // follows the death of the worker, so that it does not exit before the command.
-const GUARD_START = `${CHECKED}
+const GUARD_START_SCRIPT = `${CHECK_EPOCH_SCRIPT}
 trap : TERM
 "$@" 9<&-`
-const RAISE = `${PREAMBLE}
-[ "$now" -gt "$epoch" ] && { echo "${MARK} is $now" >&2; exit ${STALE}; }
+const RAISE_EPOCH_SCRIPT = `${LOCK_SCRIPT}
+[ "$now" -gt "$epoch" ] && { echo "${GUARD_MESSAGE_PREFIX} is $now" >&2; exit ${EXIT_STALE}; }
 [ "$now" = "$epoch" ] && exit 0
 printf '%s\\n' "$epoch" >"$folder/epoch.new" && sync "$folder/epoch.new" && mv "$folder/epoch.new" "$folder/epoch" && sync "$folder"`
 
@@ -68,10 +68,10 @@ export async function readEpoch(site: { dataDir: string }): Promise<number> {
 /** Throws EPOCH_STALE if the site has another epoch. This check takes no lock, and `runUnderEpoch` repeats it under the lock. */
 export async function assertEpoch(site: EpochSite, epoch: number): Promise<void> {
   const now = await readEpoch(site)
-  if (now !== epoch) throw stale(site, epoch, now)
+  if (now !== epoch) throw staleEpochError(site, epoch, now)
 }
 
-export interface GuardOptions extends RunOptions {
+export interface EpochGuardOptions extends RunOptions {
   /** How long to wait for the lock. Default: 10 s. */
   waitMs?: number
   /** True for a command that leaves a server running: the server must not inherit the lock. */
@@ -84,27 +84,33 @@ export interface GuardOptions extends RunOptions {
  * @throws EPOCH_STALE if the site has another epoch.
  * @throws BUSY if another process holds the lock for longer than `waitMs`.
  */
-export async function underEpoch(site: EpochSite, epoch: number, command: Command, options: GuardOptions = {}): Promise<RunResult> {
-  await prepare(site)
+export async function runUnderEpoch(site: EpochSite, epoch: number, command: Command, options: EpochGuardOptions = {}): Promise<RunResult> {
+  await ensureEpochFolder(site)
   const accept = options.accept ?? [0]
-  const guarded = guard(options.leavesServer ? GUARD_START : GUARD, site, epoch, options.waitMs ?? 10_000, command)
+  const guarded = buildGuardedCommand(
+    options.leavesServer ? GUARD_START_SCRIPT : GUARD_SCRIPT,
+    site,
+    epoch,
+    options.waitMs ?? 10_000,
+    command,
+  )
   try {
-    const result = await run(guarded, { signal: site.signal, ...options, accept: [...accept, BUSY, STALE] })
-    refuseFrom(site, epoch, result)
+    const result = await run(guarded, { signal: site.signal, ...options, accept: [...accept, EXIT_BUSY, EXIT_STALE] })
+    throwIfGuardRefused(site, epoch, result)
     if (accept.includes(result.exitCode)) return result
-    throw new HoldfastError('PROCESS_FAILED', `${describe(guarded)} exited with ${result.exitCode}: ${result.stderr.trim()}`, {
+    throw new HoldfastError('PROCESS_FAILED', `${describeCommand(guarded)} exited with ${result.exitCode}: ${result.stderr.trim()}`, {
       object: command.program,
     })
   } catch (error) {
-    throw unwrapped(error, guarded, command)
+    throw hideGuardInError(error, guarded, command)
   }
 }
 
 /** Replaces the long guard script in an error message with the wrapped command. */
-function unwrapped(error: unknown, guarded: Command, command: Command): unknown {
-  if (!(error instanceof HoldfastError) || !error.message.includes(describe(guarded))) return error
+function hideGuardInError(error: unknown, guarded: Command, command: Command): unknown {
+  if (!(error instanceof HoldfastError) || !error.message.includes(describeCommand(guarded))) return error
   const { code, next, details, retryable } = error
-  return new HoldfastError(code, error.message.replace(describe(guarded), describe(command)), {
+  return new HoldfastError(code, error.message.replace(describeCommand(guarded), describeCommand(command)), {
     object: command.program,
     next,
     details,
@@ -113,7 +119,7 @@ function unwrapped(error: unknown, guarded: Command, command: Command): unknown 
   })
 }
 
-export interface Raised {
+export interface RaisedEpoch {
   epoch: number
   killed: number[]
 }
@@ -124,14 +130,17 @@ export interface Raised {
  *
  * @throws EPOCH_STALE if the epoch is already higher.
  */
-export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 }: { patienceMs?: number } = {}): Promise<Raised> {
-  await prepare(site)
+export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_000 }: { patienceMs?: number } = {}): Promise<RaisedEpoch> {
+  await ensureEpochFolder(site)
   const killed: number[] = []
   for (const waitMs of [patienceMs, 5_000]) {
-    const result = await run(guard(RAISE, site, to, waitMs, undefined), { signal: site.signal, accept: [0, BUSY, STALE] })
+    const result = await run(buildGuardedCommand(RAISE_EPOCH_SCRIPT, site, to, waitMs, undefined), {
+      signal: site.signal,
+      accept: [0, EXIT_BUSY, EXIT_STALE],
+    })
     if (result.exitCode === 0) return { epoch: to, killed }
-    if (result.exitCode === STALE) refuseFrom(site, to, result)
-    killed.push(...(await killHolders(lockFile(site))))
+    if (result.exitCode === EXIT_STALE) throwIfGuardRefused(site, to, result)
+    killed.push(...(await killLockHolders(lockFile(site))))
   }
   throw new HoldfastError('BUSY', `Cannot lock the epoch of site ${site.name}: the lock is still held after its holders were killed`, {
     object: lockFile(site),
@@ -140,7 +149,7 @@ export async function raiseEpoch(site: EpochSite, to: number, { patienceMs = 3_0
   })
 }
 
-function guard(script: string, site: EpochSite, epoch: number, waitMs: number, command: Command | undefined): Command {
+function buildGuardedCommand(script: string, site: EpochSite, epoch: number, waitMs: number, command: Command | undefined): Command {
   if (!Number.isSafeInteger(epoch) || epoch < 1)
     throw new HoldfastError('INPUT_INVALID', `an epoch must be a whole number from 1, not ${epoch}`, { object: 'epoch' })
   const words = command ? [command.program, ...command.args] : []
@@ -151,22 +160,22 @@ function guard(script: string, site: EpochSite, epoch: number, waitMs: number, c
   }
 }
 
-function refuseFrom(site: EpochSite, epoch: number, { exitCode, stderr }: RunResult): void {
-  const line = stderr.split('\n').find((one) => one.startsWith(MARK))
+function throwIfGuardRefused(site: EpochSite, epoch: number, { exitCode, stderr }: RunResult): void {
+  const line = stderr.split('\n').find((one) => one.startsWith(GUARD_MESSAGE_PREFIX))
   if (!line) return
-  if (exitCode === STALE) throw stale(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
-  if (exitCode === BUSY)
+  if (exitCode === EXIT_STALE) throw staleEpochError(site, epoch, Number(/is (\d+)/.exec(line)?.[1] ?? Number.NaN))
+  if (exitCode === EXIT_BUSY)
     throw new HoldfastError('BUSY', `another step holds the epoch lock of site ${site.name}`, { object: lockFile(site), retryable: true })
 }
 
-function stale(site: EpochSite, epoch: number, now: number): HoldfastError {
+function staleEpochError(site: EpochSite, epoch: number, now: number): HoldfastError {
   return new HoldfastError('EPOCH_STALE', `this run is stale: site ${site.name} is at epoch ${now}, and the run has ${epoch}`, {
     object: epochFile(site),
     details: { now, epoch },
   })
 }
 
-async function prepare(site: EpochSite): Promise<void> {
+async function ensureEpochFolder(site: EpochSite): Promise<void> {
   await stat(site.dataDir).catch((cause: unknown) => {
     throw new HoldfastError('NOT_FOUND', `site ${site.name} has no data directory ${site.dataDir}`, {
       object: site.dataDir,
@@ -182,12 +191,12 @@ async function prepare(site: EpochSite): Promise<void> {
 }
 
 /** Durably writes a small file in the epoch directory. */
-export async function writeBeside(site: EpochSite, name: string, text: string): Promise<void> {
-  await prepare(site)
+export async function writeEpochFolderFile(site: EpochSite, name: string, text: string): Promise<void> {
+  await ensureEpochFolder(site)
   await writeSynced(join(epochFolder(site), name), text, 0o644)
   await syncFolder(epochFolder(site))
 }
 
-export async function readBeside(site: { dataDir: string }, name: string): Promise<string | undefined> {
+export async function readEpochFolderFile(site: { dataDir: string }, name: string): Promise<string | undefined> {
   return readFile(join(epochFolder(site), name), 'utf8').catch(ifMissing(undefined))
 }

@@ -8,14 +8,14 @@ import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
-import { type ControlData, isPinned, readControlData } from './control-data.ts'
-import { raiseEpoch, underEpoch } from './epoch.ts'
-import { pin } from './pin.ts'
-import { removeIntents } from './promote.ts'
-import { attachedTo, readPidFile, removeSegment, type Segment } from './shared-memory.ts'
-import { environmentOf, pidsOf, type Site } from './site.ts'
-import { killAll, type Stopped, stopSite } from './stop.ts'
-import { knock, openWitnesses, type Witnesses } from './witnesses.ts'
+import { type SiteControlData, isStartBlocked, readSiteControlData } from './control-data.ts'
+import { raiseEpoch, runUnderEpoch } from './epoch.ts'
+import { blockStart } from './pin.ts'
+import { removePromotionIntents } from './promote.ts'
+import { countAttachedProcesses, readPidFile, removeSharedMemory, type SharedMemorySegment } from './shared-memory.ts'
+import { sitePsqlEnvironment, listSitePids, type Site } from './site.ts'
+import { killSiteProcesses, type SiteStopResult, stopSite } from './stop.ts'
+import { probePort, openConnectionProbes, type ConnectionProbes } from './witnesses.ts'
 
 export interface FenceOptions {
   epoch: number
@@ -56,7 +56,7 @@ export interface FenceReport {
 }
 
 /** Accepts every exit code, because the caller evaluates the result. */
-const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
+const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
  * Fences the site. Idempotent: on a fenced or partly fenced site, it repeats all checks.
@@ -64,14 +64,14 @@ const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
  * @throws FENCE_UNPROVEN if the fence cannot be verified. An operator must then decide how to continue.
  * @throws EPOCH_STALE if a newer run owns the failover group.
  */
-export async function fence(site: Site, options: FenceOptions): Promise<FenceReport> {
+export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
   const { epoch, mode } = options
   const steps: FenceStep[] = []
-  const step = async <T>(name: string, work: () => Promise<T>, say: (result: T) => string): Promise<T> => {
+  const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {
     options.onStep?.(name)
     const begun = performance.now()
     const result = await work()
-    steps.push({ name, seconds: Math.round(performance.now() - begun) / 1000, detail: say(result) })
+    steps.push({ name, seconds: Math.round(performance.now() - begun) / 1000, detail: describeResult(result) })
     return result
   }
   await step(
@@ -81,20 +81,20 @@ export async function fence(site: Site, options: FenceOptions): Promise<FenceRep
   )
   await step(
     'mask',
-    () => supervise(site, epoch, 'mask'),
+    () => runSupervisorCommand(site, epoch, 'mask'),
     () => 'the supervisor may not start it',
   )
   const segment = (await readPidFile(site))?.segment
-  const witnesses = await step(
+  const probes = await step(
     'witness',
-    () => openWitnesses(site),
+    () => openConnectionProbes(site),
     (found) => `session ${found.session}, socket ${found.socket}`,
   )
   try {
     if (options.rollbackPrepared)
       await step(
         'rollback',
-        () => rollbackPrepared(site, epoch, witnesses.prepared ?? []),
+        () => rollbackPrepared(site, epoch, probes.prepared ?? []),
         (count) => `${count} prepared transactions rolled back`,
       )
     const stopped = await step(
@@ -104,23 +104,23 @@ export async function fence(site: Site, options: FenceOptions): Promise<FenceRep
     )
     await step(
       'prove',
-      () => prove(site, witnesses, segment),
+      () => verifyStopped(site, probes, segment),
       (found) => found.join('; '),
     )
     await step(
       'pin',
-      () => pinAndLookAgain(site, options, stopped),
+      () => blockStartAndRecheck(site, options, stopped),
       () => 'the control file is moved aside',
     )
     const startRefused = await step(
       'refuse',
-      () => proveRefusal(site, epoch),
+      () => verifyStartFails(site, epoch),
       ({ exitCode, message }) => `start exits ${exitCode}: ${message}`,
     )
     // Remove the intents of earlier promotions, so that a later abort does not mistake them for a pending promotion.
-    await removeIntents(site, epoch)
-    const control = await readControlData(site)
-    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw unclean(site, control)
+    await removePromotionIntents(site, epoch)
+    const control = await readSiteControlData(site)
+    if (mode === 'planned' && !(stopped.clean && control.state === 'shut down')) throw uncleanShutdownError(site, control)
     return {
       proved: true,
       site: site.name,
@@ -133,29 +133,29 @@ export async function fence(site: Site, options: FenceOptions): Promise<FenceRep
       lsn: control.checkpointLsn,
       timeline: control.timeline,
       systemId: control.systemId,
-      preparedTransactions: witnesses.prepared,
+      preparedTransactions: probes.prepared,
       pinned: true,
       startRefused,
     }
   } finally {
-    witnesses.close()
+    probes.close()
   }
 }
 
 /** Runs one of the site's supervisor commands under the epoch lock. */
-export async function supervise(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
+export async function runSupervisorCommand(site: Site, epoch: number, verb: 'start' | 'stop' | 'mask' | 'unmask', accept = [0]) {
   const [program, ...args] = site.supervisor[verb] as [string, ...string[]]
   const command: Command = { program, args }
-  return underEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
+  return runUnderEpoch(site, epoch, command, { accept, timeoutMs: 180_000, leavesServer: verb === 'start' })
 }
 
 async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Promise<number> {
   for (const gid of gids) {
     const sql = `rollback prepared '${gid.replaceAll("'", "''")}'`
-    await underEpoch(
+    await runUnderEpoch(
       site,
       epoch,
-      { program: join(site.binDir, 'psql'), args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql], env: environmentOf(site) },
+      { program: join(site.binDir, 'psql'), args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql], env: sitePsqlEnvironment(site) },
       { timeoutMs: 30_000 },
     )
   }
@@ -166,18 +166,18 @@ async function rollbackPrepared(site: Site, epoch: number, gids: string[]): Prom
  * Throws FENCE_UNPROVEN if any part of the server is still alive. Otherwise removes the PID file and shared memory that a killed server
  * left behind.
  */
-async function prove(site: Site, witnesses: Witnesses, segment: Segment | undefined): Promise<string[]> {
-  const pids = await pidsOf(site)
-  if (pids.length > 0) throw unproven(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
-  const attached = segment ? await attachedTo(segment) : 0
-  if (attached > 0) throw unproven(site, `${attached} processes use its shared memory ${segment?.id}`)
-  const answer = await knock(site)
-  if (answer !== 'refused') throw unproven(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
-  const survivors = await witnesses.survivors(5_000)
-  if (survivors.length > 0) throw unproven(site, `${survivors.join(' and ')} did not end`)
+async function verifyStopped(site: Site, probes: ConnectionProbes, segment: SharedMemorySegment | undefined): Promise<string[]> {
+  const pids = await listSitePids(site)
+  if (pids.length > 0) throw fenceUnprovenError(site, `the processes ${pids.join(', ')} use ${site.dataDir}`)
+  const attached = segment ? await countAttachedProcesses(segment) : 0
+  if (attached > 0) throw fenceUnprovenError(site, `${attached} processes use its shared memory ${segment?.id}`)
+  const answer = await probePort(site)
+  if (answer !== 'refused') throw fenceUnprovenError(site, `${site.address}:${site.port} answers "${answer}" instead of refusing`)
+  const survivors = await probes.survivors(5_000)
+  if (survivors.length > 0) throw fenceUnprovenError(site, `${survivors.join(' and ')} did not end`)
   // pg_ctl and postgres treat a zombie process as alive, so remove the PID file now that it is known to be stale.
   await rm(join(site.dataDir, 'postmaster.pid'), { force: true })
-  if (segment) await removeSegment(segment)
+  if (segment) await removeSharedMemory(segment)
   return ['no process', segment ? 'shared memory free' : 'no shared memory known', 'port refuses', 'connections opened before are dead']
 }
 
@@ -187,44 +187,46 @@ async function prove(site: Site, witnesses: Witnesses, segment: Segment | undefi
  * A server changes into its data directory before it reads the control file. The second check therefore finds any server that read the file
  * before the rename, even if the supervisor began a start just before the mask.
  */
-async function pinAndLookAgain(site: Site, { epoch, mode }: FenceOptions, stopped: Stopped): Promise<void> {
-  await pin(site, epoch)
-  const late = await pidsOf(site)
+async function blockStartAndRecheck(site: Site, { epoch, mode }: FenceOptions, stopped: SiteStopResult): Promise<void> {
+  await blockStart(site, epoch)
+  const late = await listSitePids(site)
   if (late.length === 0) return
-  stopped.killed.push(...(await killAll(site, epoch)))
+  stopped.killed.push(...(await killSiteProcesses(site, epoch)))
   stopped.clean = false
-  if (mode === 'planned') throw unproven(site, `the processes ${late.join(', ')} were started after the stop`)
+  if (mode === 'planned') throw fenceUnprovenError(site, `the processes ${late.join(', ')} were started after the stop`)
 }
 
 /**
  * Verifies that the missing control file alone prevents a start: unmasks the service, runs its start command and masks it again. If the
  * worker dies in between, the site is unmasked but still cannot start, and the next call masks it.
  */
-async function proveRefusal(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
-  await supervise(site, epoch, 'unmask')
-  const { exitCode, stdout, stderr } = await supervise(site, epoch, 'start', ANY_CODE).finally(() => supervise(site, epoch, 'mask'))
+async function verifyStartFails(site: Site, epoch: number): Promise<{ exitCode: number; message: string }> {
+  await runSupervisorCommand(site, epoch, 'unmask')
+  const { exitCode, stdout, stderr } = await runSupervisorCommand(site, epoch, 'start', ALL_EXIT_CODES).finally(() =>
+    runSupervisorCommand(site, epoch, 'mask'),
+  )
   const message = (stderr.trim() || stdout.trim()).split('\n').slice(-4).join(' ')
-  const pids = await pidsOf(site)
-  const answer = await knock(site)
+  const pids = await listSitePids(site)
+  const answer = await probePort(site)
   if (exitCode === 0 || pids.length > 0 || answer !== 'refused') {
-    await killAll(site, epoch)
-    throw unproven(
+    await killSiteProcesses(site, epoch)
+    throw fenceUnprovenError(
       site,
       `its supervisor can still start it: exit code ${exitCode} (processes: ${pids.join(', ') || 'none'}; port: ${answer})`,
     )
   }
-  if (!(await isPinned(site))) throw unproven(site, 'somebody moved its control file back')
+  if (!(await isStartBlocked(site))) throw fenceUnprovenError(site, 'somebody moved its control file back')
   return { exitCode, message }
 }
 
-function unproven(site: Site, why: string): HoldfastError {
+function fenceUnprovenError(site: Site, why: string): HoldfastError {
   return new HoldfastError('FENCE_UNPROVEN', `Cannot prove that site ${site.name} is fenced: ${why}`, {
     object: site.dataDir,
     next: 'repair what the message names, then run: holdfast retry-step <run> <step> --reason <text>; or stop the host by hand, and confirm that with a second person: holdfast attest-fenced <run> --second <name> --reason <text>',
   })
 }
 
-function unclean(site: Site, control: ControlData): HoldfastError {
+function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastError {
   return new HoldfastError(
     'FENCE_UNPROVEN',
     `site ${site.name} is fenced, but was not stopped cleanly (its control file says "${control.state}")`,

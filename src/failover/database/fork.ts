@@ -2,17 +2,17 @@
 import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { readControlData } from './control-data.ts'
-import { exists, signalOf } from './kept-copy.ts'
-import { isReplaced, readNote } from './kept-note.ts'
-import { foldersOf } from './rebuild-folders.ts'
+import { readSiteControlData } from './control-data.ts'
+import { exists, standbySignalPath } from './kept-copy.ts'
+import { isDataDirReplaced, readOldDataRecord } from './kept-note.ts'
+import { getRebuildPaths } from './rebuild-folders.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { readPosition, type Site, withSite } from './site.ts'
-import { forkPoint, historyName, parentOf, parseLsn } from './wal-position.ts'
+import { findBranchLsn, historyFileName, findParentTimeline, parseLsn } from './wal-position.ts'
 
 /** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
-export interface Fork {
+export interface DivergencePoint {
   timeline: number
   lsn: string
 }
@@ -24,10 +24,10 @@ export interface Fork {
  * @throws TARGET_AMBIGUOUS if the sites have different clusters or unrelated timelines.
  * @throws NOT_FOUND if the old site has no data.
  */
-export async function findFork(old: Site, primary: Site): Promise<Fork> {
-  const folders = foldersOf(old.dataDir)
-  const noted = (await isReplaced(folders)) ? await readNote(folders) : undefined
-  const timeline = noted?.timeline ?? (await lastTimeline(old))
+export async function findDivergence(old: Site, primary: Site): Promise<DivergencePoint> {
+  const folders = getRebuildPaths(old.dataDir)
+  const noted = (await isDataDirReplaced(folders)) ? await readOldDataRecord(folders) : undefined
+  const timeline = noted?.timeline ?? (await readLatestTimeline(old))
   return withSite(primary, async (client) => {
     const { timeline: current, standby, lsn: end } = await readPosition(client)
     if (standby) throw new HoldfastError('NOT_READY', `site ${primary.name} is a standby, not the primary`, { object: primary.name })
@@ -36,9 +36,10 @@ export async function findFork(old: Site, primary: Site): Promise<Fork> {
       throw new HoldfastError('NOT_READY', `sites ${old.name} and ${primary.name} are both on timeline ${current}: neither was promoted`, {
         object: primary.name,
       })
-    const history = await historyOf(client, current)
-    const passed = (one: number) => (one === current ? end : forkPoint(history, one)) ?? '0/0'
-    const lsn = forkPoint(history, timeline) ?? (await leftAt(noted ? folders.kept : old.dataDir, timeline, passed))
+    const history = await readTimelineHistory(client, current)
+    const endOfTimeline = (one: number) => (one === current ? end : findBranchLsn(history, one)) ?? '0/0'
+    const lsn =
+      findBranchLsn(history, timeline) ?? (await findManualPromotionLsn(noted ? folders.kept : old.dataDir, timeline, endOfTimeline))
     if (!lsn)
       throw new HoldfastError(
         'TARGET_AMBIGUOUS',
@@ -53,19 +54,23 @@ export async function findFork(old: Site, primary: Site): Promise<Fork> {
  * Handles a site that was promoted by hand while the primary kept running. Returns the position at which its timeline branched off the
  * primary's history.
  */
-async function leftAt(dataDir: string, timeline: number, passed: (timeline: number) => string): Promise<string | undefined> {
-  const parent = parentOf(await readFile(join(dataDir, 'pg_wal', historyName(timeline)), 'utf8').catch(ifMissing('')))
-  return parent && parseLsn(passed(parent.timeline)) >= parseLsn(parent.lsn) ? parent.lsn : undefined
+async function findManualPromotionLsn(
+  dataDir: string,
+  timeline: number,
+  endOfTimeline: (timeline: number) => string,
+): Promise<string | undefined> {
+  const parent = findParentTimeline(await readFile(join(dataDir, 'pg_wal', historyFileName(timeline)), 'utf8').catch(ifMissing('')))
+  return parent && parseLsn(endOfTimeline(parent.timeline)) >= parseLsn(parent.lsn) ? parent.lsn : undefined
 }
 
 /**
  * Like `findDivergence`, but returns undefined if the site can only be recloned: its data is missing or unrelated, or it is a standby on
  * the primary's timeline.
  */
-export async function forkOrNone(old: Site, primary: Site): Promise<Fork | undefined> {
-  const standby = await exists(signalOf(old.dataDir))
+export async function tryFindDivergence(old: Site, primary: Site): Promise<DivergencePoint | undefined> {
+  const standby = await exists(standbySignalPath(old.dataDir))
   const none = ['TARGET_AMBIGUOUS', 'NOT_FOUND', ...(standby ? ['NOT_READY'] : [])]
-  return findFork(old, primary).catch((error: unknown) => {
+  return findDivergence(old, primary).catch((error: unknown) => {
     if (error instanceof HoldfastError && none.includes(error.code)) return undefined
     throw error
   })
@@ -73,7 +78,7 @@ export async function forkOrNone(old: Site, primary: Site): Promise<Fork | undef
 
 /** Compares the system identifiers. A cluster that a package created on a new host is also on timeline 1, but is unrelated. */
 async function requireSameSystem(client: Client, old: Site, primary: Site): Promise<void> {
-  const { systemId } = await readControlData(old).catch((error: unknown) => {
+  const { systemId } = await readSiteControlData(old).catch((error: unknown) => {
     // A rebuild may have moved the data away. The timeline then comes from the record of the old data directory.
     if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return { systemId: undefined }
     throw error
@@ -87,9 +92,11 @@ async function requireSameSystem(client: Client, old: Site, primary: Site): Prom
 }
 
 /** Reads the history file of a timeline from the server. Timeline 1 has none. */
-async function historyOf(client: Client, timeline: number): Promise<string> {
+async function readTimelineHistory(client: Client, timeline: number): Promise<string> {
   if (timeline === 1) return ''
-  const { rows } = await client.query<{ history: string }>('select pg_read_file($1) as history', [join('pg_wal', historyName(timeline))])
+  const { rows } = await client.query<{ history: string }>('select pg_read_file($1) as history', [
+    join('pg_wal', historyFileName(timeline)),
+  ])
   return rows[0]?.history ?? ''
 }
 
@@ -97,8 +104,8 @@ async function historyOf(client: Client, timeline: number): Promise<string> {
  * Returns true if the site has diverged from the primary, and false if both are on the same timeline.
  * @throws SOURCE_UNREACHABLE if the primary does not answer.
  */
-export async function isApart(site: Site, primary: Site): Promise<boolean> {
-  return findFork(site, primary).then(
+export async function hasDiverged(site: Site, primary: Site): Promise<boolean> {
+  return findDivergence(site, primary).then(
     () => true,
     (error: unknown) => {
       if (error instanceof HoldfastError && error.code === 'TARGET_AMBIGUOUS') return true
@@ -112,8 +119,8 @@ export async function isApart(site: Site, primary: Site): Promise<boolean> {
  * Returns the site's newest timeline. After a promotion the history file exists immediately, but the control file is updated only by the
  * first checkpoint.
  */
-async function lastTimeline(site: Site): Promise<number> {
-  const control = await readControlData(site)
+async function readLatestTimeline(site: Site): Promise<number> {
+  const control = await readSiteControlData(site)
   const names = await readdir(join(site.dataDir, 'pg_wal')).catch(ifMissing<string[]>([]))
   const histories = names.filter((name) => /^[0-9A-F]{8}\.history$/.test(name)).map((name) => Number.parseInt(name.slice(0, 8), 16))
   return Math.max(control.timeline, ...histories)

@@ -3,33 +3,33 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { type Client, withClient } from '../../drivers/postgres-common/connect.ts'
-import { giveTo } from '../../drivers/postgres-common/folder.ts'
+import { changeOwner } from '../../drivers/postgres-common/folder.ts'
 import { startInstance, stopInstance } from '../../drivers/postgres-common/instance.ts'
-import { readControlData } from './control-data.ts'
-import { asPrimary } from './rebuild-folders.ts'
+import { readSiteControlData } from './control-data.ts'
+import { makeStartableAsPrimary } from './rebuild-folders.ts'
 import { type Site, siteUser } from './site.ts'
 
-export interface Isolated {
+export interface IsolatedOldCluster {
   /** Returns a connection string for a superuser. It contains no secret. */
   connection(dbname: string): string
   query<T>(dbname: string, use: (client: Client) => Promise<T>): Promise<T>
 }
 
 /** Crash recovery can take hours if there is much WAL to replay. */
-const RECOVERY_MS = 6 * 3600_000
+const RECOVERY_TIMEOUT_MS = 6 * 3600_000
 
 /**
  * Starts the copy of the old data directory read-only, without network, archiving or replication. Calls `use` after crash recovery and
  * always stops the server afterwards.
  * @throws SOURCE_UNFIT if the copy does not start.
  */
-export async function withIsolated<T>(site: Site, dataDir: string, use: (instance: Isolated) => Promise<T>): Promise<T> {
+export async function withIsolatedCluster<T>(site: Site, dataDir: string, use: (instance: IsolatedOldCluster) => Promise<T>): Promise<T> {
   await stopInstance({ dataDir })
-  await asPrimary({ dataDir })
+  await makeStartableAsPrimary({ dataDir })
   const socketDir = await mkdtemp(join(tmpdir(), 'holdfast-old-'))
   try {
     const user = siteUser(site)
-    if (user) await giveTo(user, socketDir)
+    if (user) await changeOwner(user, socketDir)
     const settings = await readOnlySettings({ ...site, dataDir })
     const { port } = await startInstance({
       dataDir,
@@ -38,11 +38,12 @@ export async function withIsolated<T>(site: Site, dataDir: string, use: (instanc
       osUser: site.osUser,
       settings,
       logFile: join(dataDir, 'holdfast.log'),
-      timeoutMs: RECOVERY_MS,
+      timeoutMs: RECOVERY_TIMEOUT_MS,
       signal: site.signal,
-    }).catch(unrecovered)
-    const words = (role: string) => (dbname: string) => `host=${socketDir} port=${port} user=${quoted(role)} dbname=${quoted(dbname)}`
-    const connection = words(await superuser(words(site.database.user)('postgres'), site.database.user))
+    }).catch(throwStartFailure)
+    const connectionFor = (role: string) => (dbname: string) =>
+      `host=${socketDir} port=${port} user=${quoteConninfoValue(role)} dbname=${quoteConninfoValue(dbname)}`
+    const connection = connectionFor(await findSuperuser(connectionFor(site.database.user)('postgres'), site.database.user))
     return await use({ connection, query: (dbname, run) => withClient(connection(dbname), {}, run) })
   } finally {
     await stopInstance({ dataDir })
@@ -51,7 +52,7 @@ export async function withIsolated<T>(site: Site, dataDir: string, use: (instanc
 }
 
 async function readOnlySettings(site: Site): Promise<Record<string, string>> {
-  const { raw } = await readControlData(site)
+  const { raw } = await readSiteControlData(site)
   return {
     default_transaction_read_only: 'on',
     autovacuum: 'off',
@@ -70,14 +71,14 @@ async function readOnlySettings(site: Site): Promise<Record<string, string>> {
   }
 }
 
-function unrecovered(cause: unknown): never {
+function throwStartFailure(cause: unknown): never {
   if (!(cause instanceof HoldfastError) || cause.code !== 'PROCESS_FAILED') throw cause
   const { details, object } = cause
   throw new HoldfastError('SOURCE_UNFIT', `Cannot start a copy of the old data: ${cause.message}`, { object, cause, details })
 }
 
 /** Returns a superuser, which can read every row. Prefers the role `preferred`, and falls back to it if no superuser can log in. */
-async function superuser(connection: string, preferred: string): Promise<string> {
+async function findSuperuser(connection: string, preferred: string): Promise<string> {
   return withClient(connection, {}, async (client) => {
     const { rows } = await client.query<{ rolname: string }>(
       'select rolname from pg_roles where rolsuper and rolcanlogin order by rolname <> $1 limit 1',
@@ -87,6 +88,6 @@ async function superuser(connection: string, preferred: string): Promise<string>
   })
 }
 
-function quoted(word: string): string {
+function quoteConninfoValue(word: string): string {
   return `'${word.replace(/[\\']/g, '\\$&')}'`
 }

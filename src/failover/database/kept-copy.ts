@@ -6,12 +6,12 @@ import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { readControlData } from './control-data.ts'
-import { requireFree } from './disk-space.ts'
-import type { Fork } from './fork.ts'
-import { type Note, readNote, writeNote } from './kept-note.ts'
-import { clearMark, foldersOf, type Folders } from './rebuild-folders.ts'
-import { readPidFile, removeSegment } from './shared-memory.ts'
+import { readSiteControlData } from './control-data.ts'
+import { requireFreeSpace } from './disk-space.ts'
+import type { DivergencePoint } from './fork.ts'
+import { type OldDataRecord, readOldDataRecord, writeOldDataRecord } from './kept-note.ts'
+import { clearRebuildProgress, getRebuildPaths, type RebuildPaths } from './rebuild-folders.ts'
+import { readPidFile, removeSharedMemory } from './shared-memory.ts'
 import { type Site, siteUser } from './site.ts'
 
 /**
@@ -19,15 +19,15 @@ import { type Site, siteUser } from './site.ts'
  *
  * @param isDisposable - True if the copy has no unique data, so that it can be deleted without an export.
  */
-export async function ensureKept(site: Site, fork: Fork, worthless = false): Promise<string> {
-  const folders = foldersOf(site.dataDir)
-  if (await isKept(folders, fork)) return folders.kept
-  await requireOld(site, folders, fork)
+export async function ensureOldDataCopy(site: Site, fork: DivergencePoint, isDisposable = false): Promise<string> {
+  const folders = getRebuildPaths(site.dataDir)
+  if (await hasOldDataCopy(folders, fork)) return folders.kept
+  await requireUntouchedOldData(site, folders, fork)
   await removeFolder(folders.partial)
-  await requireFree(folders.data, await sizeOf(folders.data), `a copy of ${folders.data}`)
-  await copyAside(folders.data, folders.partial, site.signal)
+  await requireFreeSpace(folders.data, await measureDirectoryBytes(folders.data), `a copy of ${folders.data}`)
+  await copyDataDirectory(folders.data, folders.partial, site.signal)
   await syncTree(site, folders.partial)
-  await writeNote(folders, fork, worthless)
+  await writeOldDataRecord(folders, fork, isDisposable)
   await renameDurably(folders.partial, folders.kept)
   return folders.kept
 }
@@ -36,9 +36,9 @@ export async function ensureKept(site: Site, fork: Fork, worthless = false): Pro
  * Returns true if a complete copy exists for this divergence point.
  * @throws SOURCE_UNFIT if the existing copy belongs to another divergence point.
  */
-export async function isKept(folders: Folders, fork: Fork | undefined): Promise<boolean> {
+export async function hasOldDataCopy(folders: RebuildPaths, fork: DivergencePoint | undefined): Promise<boolean> {
   if (!(await exists(folders.kept))) return false
-  const note = await readNote(folders)
+  const note = await readOldDataRecord(folders)
   if (fork && note?.timeline === fork.timeline && note.lsn === fork.lsn) return true
   const of = note ? `the fork of timeline ${note.timeline} at ${note.lsn}` : 'an unknown fork'
   const rows = note?.exported ? 'all of its rows were exported' : 'not all of its rows were exported'
@@ -52,30 +52,30 @@ export async function isKept(folders: Folders, fork: Fork | undefined): Promise<
   )
 }
 
-export const signalOf = (dataDir: string): string => join(dataDir, 'standby.signal')
+export const standbySignalPath = (dataDir: string): string => join(dataDir, 'standby.signal')
 
 /**
  * Returns undefined unless a copy exists whose lost writes have not all been exported. `note` is the record of that copy, if it has one.
  */
-export async function unexported(folders: Folders): Promise<{ note: Note | undefined } | undefined> {
+export async function findUnexportedCopy(folders: RebuildPaths): Promise<{ note: OldDataRecord | undefined } | undefined> {
   if (!(await exists(folders.kept))) return undefined
-  const note = await readNote(folders)
+  const note = await readOldDataRecord(folders)
   return note?.exported ? undefined : { note }
 }
 
 /**
  * Removes the copy if all its lost writes were exported, and otherwise returns its path. Call it only after the site is streaming again.
  */
-export async function removeExported(site: { dataDir: string }): Promise<string | undefined> {
-  const folders = foldersOf(site.dataDir)
-  if (await unexported(folders)) return folders.kept
-  await removeKept(site)
+export async function removeOldDataIfExported(site: { dataDir: string }): Promise<string | undefined> {
+  const folders = getRebuildPaths(site.dataDir)
+  if (await findUnexportedCopy(folders)) return folders.kept
+  await removeOldDataCopy(site)
   return undefined
 }
 
 /** Removes the copy regardless of its export status. Call it only after the site is streaming again. Idempotent. */
-export async function removeKept(site: { dataDir: string }): Promise<void> {
-  const folders = foldersOf(site.dataDir)
+export async function removeOldDataCopy(site: { dataDir: string }): Promise<void> {
+  const folders = getRebuildPaths(site.dataDir)
   // Rename first, so that an interrupted removal cannot leave a partial copy under the name of a complete copy.
   if (await exists(folders.kept)) {
     await stopProcessesIn(folders.kept)
@@ -85,18 +85,18 @@ export async function removeKept(site: { dataDir: string }): Promise<void> {
   await removeFolder(folders.partial)
   await rm(folders.keptNote, { force: true })
   // A rebuild that was interrupted after its last step leaves its progress file behind.
-  await clearMark(folders)
+  await clearRebuildProgress(folders)
 }
 
 /** Replaces `target` with a copy of a data directory. Linked WAL and tablespace directories are copied into it. */
-export async function copyAside(from: string, target: string, signal?: AbortSignal): Promise<void> {
+export async function copyDataDirectory(from: string, target: string, signal?: AbortSignal): Promise<void> {
   await removeFolder(target)
   await mkdir(target, { mode: 0o700 })
   // Run cp in the target directory, so that `removeFolder` finds and stops a cp that outlived its worker.
   const copy = (source: string, into: string) =>
     run({ program: 'cp', args: ['-a', '--reflink=auto', `${source}/.`, into], cwd: target }, { signal })
   await copy(from, target)
-  for (const link of await outsideLinks(target)) {
+  for (const link of await listExternalLinks(target)) {
     const outside = await realpath(join(from, link))
     await rm(join(target, link))
     await mkdir(join(target, link), { mode: 0o700 })
@@ -105,7 +105,7 @@ export async function copyAside(from: string, target: string, signal?: AbortSign
 }
 
 /** Lists `pg_wal` and the entries of `pg_tblspc` that are symbolic links. */
-export async function outsideLinks(dataDir: string): Promise<string[]> {
+export async function listExternalLinks(dataDir: string): Promise<string[]> {
   const spaces = await readdir(join(dataDir, 'pg_tblspc')).catch(ifMissing<string[]>([]))
   const links: string[] = []
   for (const name of ['pg_wal', ...spaces.map((space) => join('pg_tblspc', space))]) {
@@ -118,7 +118,7 @@ export async function outsideLinks(dataDir: string): Promise<string[]> {
 export async function removeFolder(path: string): Promise<void> {
   await stopProcessesIn(path)
   const segment = (await readPidFile({ dataDir: path }))?.segment
-  if (segment) await removeSegment(segment)
+  if (segment) await removeSharedMemory(segment)
   await rm(path, { recursive: true, force: true, maxRetries: 5 })
 }
 
@@ -141,19 +141,19 @@ export async function exists(path: string): Promise<boolean> {
   )
 }
 
-async function requireOld(site: Site, folders: Folders, fork: Fork): Promise<void> {
+async function requireUntouchedOldData(site: Site, folders: RebuildPaths, fork: DivergencePoint): Promise<void> {
   const refuse = (why: string, next: string) =>
     new HoldfastError('SOURCE_UNFIT', `Cannot keep a copy of ${folders.data}: it ${why}`, { object: folders.data, next })
   const running = await processesIn(folders.data)
   if (running.length > 0) throw refuse(`is used by process ${running.map((one) => one.pid).join(', ')}`, 'stop that process first')
   if (await exists(folders.mark))
     throw refuse('is being rebuilt, and its copy is missing', 'copy the site anew from the primary: holdfast rebuild-standby <group>')
-  const control = await readControlData({ ...site, dataDir: folders.data })
+  const control = await readSiteControlData({ ...site, dataDir: folders.data })
   if (control.timeline > fork.timeline)
     throw refuse(`is already on timeline ${control.timeline}, not on ${fork.timeline}`, 'nothing: the old data is no longer there')
 }
 
-async function sizeOf(folder: string): Promise<number> {
+async function measureDirectoryBytes(folder: string): Promise<number> {
   const { stdout } = await run({ program: 'du', args: ['-skL', folder] })
   return Number.parseInt(stdout, 10) * 1024
 }

@@ -5,7 +5,7 @@ import { until } from '../../process/wait.ts'
 /**
  * Lists the processes that hold a flock on the file, excluding waiters. Reads /proc instead of a stored PID, which could have been reused.
  */
-export async function holdersOf(path: string): Promise<number[]> {
+export async function listLockHolders(path: string): Promise<number[]> {
   const { dev, ino } = await stat(path)
   const holders: number[] = []
   const denied: number[] = []
@@ -40,13 +40,13 @@ async function holdsLock(pid: number, file: { dev: number; ino: number }): Promi
 }
 
 /** Kills the lock holders and their descendants, and waits until they have released the lock. Returns the killed PIDs. */
-export async function killHolders(path: string): Promise<number[]> {
-  const holders = await holdersOf(path)
+export async function killLockHolders(path: string): Promise<number[]> {
+  const holders = await listLockHolders(path)
   // Suspend the holders first, so that they cannot start new children while the existing children are killed.
-  for (const pid of holders) send(pid, 'SIGSTOP')
-  const all = [...new Set([...(await descendantsOf(holders)), ...holders])]
-  for (const pid of all) send(pid, 'SIGKILL')
-  await until(async () => (await holdersOf(path)).every((pid) => !holders.includes(pid)), {
+  for (const pid of holders) sendSignal(pid, 'SIGSTOP')
+  const all = [...new Set([...(await listDescendants(holders)), ...holders])]
+  for (const pid of all) sendSignal(pid, 'SIGKILL')
+  await until(async () => (await listLockHolders(path)).every((pid) => !holders.includes(pid)), {
     timeoutMs: 10_000,
     everyMs: 20,
     what: `the holders of ${path} to end`,
@@ -54,7 +54,7 @@ export async function killHolders(path: string): Promise<number[]> {
   return all
 }
 
-async function descendantsOf(roots: number[]): Promise<number[]> {
+async function listDescendants(roots: number[]): Promise<number[]> {
   const parents = new Map<number, number>()
   for (const pid of await listPids()) {
     const status = await readStatus(pid)
@@ -69,7 +69,7 @@ async function descendantsOf(roots: number[]): Promise<number[]> {
   return found
 }
 
-function send(pid: number, signal: NodeJS.Signals): void {
+function sendSignal(pid: number, signal: NodeJS.Signals): void {
   try {
     process.kill(pid, signal)
   } catch (error) {

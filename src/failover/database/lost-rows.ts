@@ -2,10 +2,10 @@
 import { join } from 'node:path'
 import type { ArtifactSink } from '../../drivers/driver.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
-import { patientEnvironment } from '../../drivers/postgres-common/session.ts'
-import { identifier } from '../../drivers/postgres-common/sql.ts'
-import { changedDefinitions } from './lost-schema.ts'
-import type { Changes } from './wal-records.ts'
+import { longRunningEnvironment } from '../../drivers/postgres-common/session.ts'
+import { quoteIdentifier } from '../../drivers/postgres-common/sql.ts'
+import { listSchemaChanges } from './lost-schema.ts'
+import type { RowChangeCounts } from './wal-records.ts'
 
 export interface LostTable {
   database: string
@@ -41,40 +41,40 @@ export interface LossQuery {
   /** Transaction ids, subtransactions included, as an array literal. */
   xids: string
   /** Change counts by `<database oid>/<file node>`. */
-  changes: ReadonlyMap<string, Changes>
+  changes: ReadonlyMap<string, RowChangeCounts>
   /** False if the WAL does not show all changes. Every table is scanned then. */
   complete: boolean
   sink: RowSink
 }
 
-const RELATIONS = `
+const RELATIONS_SQL = `
   select n.nspname as schema, c.relname as name, pg_relation_filenode(c.oid)::text as file,
     (c.relkind = 'r' and c.relpersistence = 'p' and n.nspname !~ '^pg_' and n.nspname <> 'information_schema') or c.oid in ('pg_largeobject'::regclass, 'pg_largeobject_metadata'::regclass) as "user"
   from pg_class c join pg_namespace n on n.oid = c.relnamespace`
 
 export async function exportDatabase(query: LossQuery): Promise<DatabaseLoss> {
-  const { rows: relations } = await query.client.query<Relation>(RELATIONS)
-  const touched = changesOf(query.changes, query.database.oid)
+  const { rows: relations } = await query.client.query<Relation>(RELATIONS_SQL)
+  const touched = selectDatabaseChanges(query.changes, query.database.oid)
   const known = new Set(relations.map(({ file }) => file))
   const gone = [...touched].filter(([file]) => !known.has(file))
   // A rewritten or dropped table no longer has the file node from the WAL. The affected table is unknown, so scan all tables.
-  const all = gone.length > 0 || !query.complete
-  const definitions = await changedDefinitions({
+  const shouldScanAll = gone.length > 0 || !query.complete
+  const definitions = await listSchemaChanges({
     ...query,
-    changed: byName(
+    changed: indexChangesByName(
       relations.filter(({ schema }) => schema === 'pg_catalog'),
       touched,
     ),
   })
-  const loss: DatabaseLoss = { tables: [], files: [], bytes: 0, warnings: warningsOf(query, gone, definitions) }
-  for (const relation of relations.filter((one) => one.user && (all || touched.has(one.file ?? '')))) {
+  const loss: DatabaseLoss = { tables: [], files: [], bytes: 0, warnings: buildExportWarnings(query, gone, definitions) }
+  for (const relation of relations.filter((one) => one.user && (shouldScanAll || touched.has(one.file ?? '')))) {
     await exportTable(query, relation, touched.get(relation.file ?? '')?.deletes ?? 0, loss)
   }
   return loss
 }
 
 /** Returns the change counts of one database by file node. Database 0 holds the shared catalogs. */
-export function changesOf(changes: LossQuery['changes'], database: number): Map<string, Changes> {
+export function selectDatabaseChanges(changes: LossQuery['changes'], database: number): Map<string, RowChangeCounts> {
   const prefix = `${database}/`
   return new Map(
     [...changes].filter(([relation]) => relation.startsWith(prefix)).map(([relation, sum]) => [relation.slice(prefix.length), sum]),
@@ -82,7 +82,7 @@ export function changesOf(changes: LossQuery['changes'], database: number): Map<
 }
 
 async function exportTable(query: LossQuery, relation: Relation, deletes: number, loss: DatabaseLoss): Promise<void> {
-  const selection = `from only ${identifier(relation.schema)}.${identifier(relation.name)} where xmin = any('${query.xids}'::xid[])`
+  const selection = `from only ${quoteIdentifier(relation.schema)}.${quoteIdentifier(relation.name)} where xmin = any('${query.xids}'::xid[])`
   const { rows: counted } = await query.client.query<{ rows: string }>(`select count(*) as rows ${selection}`)
   const rows = Number(counted[0]?.rows)
   if (rows === 0 && deletes === 0) return
@@ -94,7 +94,7 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
   const psql = {
     program: join(query.binDir, 'psql'),
     args: ['-X', '-q', '-v', 'ON_ERROR_STOP=1'],
-    env: await patientEnvironment(query.client, query.connection),
+    env: await longRunningEnvironment(query.client, query.connection),
     stdin,
     cwd: '/',
   }
@@ -104,7 +104,10 @@ async function exportTable(query: LossQuery, relation: Relation, deletes: number
 }
 
 /** Returns the change counts of the given relations by name instead of by file node. */
-export const byName = (relations: Pick<Relation, 'name' | 'file'>[], touched: Map<string, Changes>): Map<string, Changes> =>
+export const indexChangesByName = (
+  relations: Pick<Relation, 'name' | 'file'>[],
+  touched: Map<string, RowChangeCounts>,
+): Map<string, RowChangeCounts> =>
   new Map(
     relations.flatMap(({ name, file }) => {
       const changes = touched.get(file ?? '')
@@ -112,7 +115,7 @@ export const byName = (relations: Pick<Relation, 'name' | 'file'>[], touched: Ma
     }),
   )
 
-function warningsOf({ database, complete }: LossQuery, gone: [string, Changes][], definitions: string[]): string[] {
+function buildExportWarnings({ database, complete }: LossQuery, gone: [string, RowChangeCounts][], definitions: string[]): string[] {
   const warnings: string[] = []
   const deletes = gone.reduce((sum, [, changes]) => sum + changes.deletes, 0)
   if (gone.length > 0) {
@@ -121,13 +124,15 @@ function warningsOf({ database, complete }: LossQuery, gone: [string, Changes][]
     )
   }
   if (definitions.length > 0)
-    warnings.push(`${database.name}: the lost transactions changed the schema (${namely(definitions)}); such changes are not exported`)
+    warnings.push(
+      `${database.name}: the lost transactions changed the schema (${formatNameList(definitions)}); such changes are not exported`,
+    )
   if (!complete) warnings.push(`${database.name}: a lost transaction began before the oldest available WAL; the export may lack deletions`)
   return warnings
 }
 
-const NAMED = 10
+const MAX_LISTED_NAMES = 10
 
 /** Lists the first ten names and counts the rest. */
-export const namely = (names: string[]): string =>
-  [...names.slice(0, NAMED), ...(names.length > NAMED ? [`${names.length - NAMED} more`] : [])].join(', ')
+export const formatNameList = (names: string[]): string =>
+  [...names.slice(0, MAX_LISTED_NAMES), ...(names.length > MAX_LISTED_NAMES ? [`${names.length - MAX_LISTED_NAMES} more`] : [])].join(', ')

@@ -8,17 +8,17 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { parseLsn } from './wal-position.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { readControlData } from './control-data.ts'
-import type { Fork } from './fork.ts'
-import { type Isolated, withIsolated } from './isolated.ts'
-import { ensureKept, exists, isKept } from './kept-copy.ts'
-import { isKnown, writeNote } from './kept-note.ts'
-import { byName, changesOf, exportDatabase, type LostTable, namely, type RowSink } from './lost-rows.ts'
-import { changedGlobals } from './lost-schema.ts'
-import { foldersOf } from './rebuild-folders.ts'
+import { readSiteControlData } from './control-data.ts'
+import type { DivergencePoint } from './fork.ts'
+import { type IsolatedOldCluster, withIsolatedCluster } from './isolated.ts'
+import { ensureOldDataCopy, exists, hasOldDataCopy } from './kept-copy.ts'
+import { isDivergenceKnown, writeOldDataRecord } from './kept-note.ts'
+import { indexChangesByName, selectDatabaseChanges, exportDatabase, type LostTable, formatNameList, type RowSink } from './lost-rows.ts'
+import { listChangedSharedCatalogs } from './lost-schema.ts'
+import { getRebuildPaths } from './rebuild-folders.ts'
 import type { Site } from './site.ts'
 import type { ArchiveGet } from './wal-files.ts'
-import { committedAfter, type Walked } from './wal-walk.ts'
+import { scanCommitsAfter, type WalScanResult } from './wal-walk.ts'
 
 export type { LostTable, RowSink } from './lost-rows.ts'
 
@@ -36,12 +36,12 @@ export interface LostWrites {
 }
 
 /** The lost writes, or the reason why they cannot be determined. */
-export type LostReport = LostWrites | { unknown: true; why: string }
+export type LostWritesReport = LostWrites | { unknown: true; why: string }
 
-export interface ExportRequest {
+export interface LostWritesExportRequest {
   /** The old primary. It must be stopped, and may be fenced. */
   old: Site
-  fork: Fork
+  fork: DivergencePoint
   sink: RowSink
   archiveGet?: ArchiveGet | undefined
   onProgress?: (phase: string) => void
@@ -53,36 +53,36 @@ export interface ExportRequest {
  *
  * @returns `unknown: true` if the old WAL cannot be read to its end or the old data cannot be recovered.
  */
-export async function exportLostWrites(request: ExportRequest): Promise<LostReport> {
+export async function exportLostWrites(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const report = await countAndExport(request)
   // Only a complete export allows the copy to be deleted once the site is streaming.
-  if (isWhole(report)) await writeNote(foldersOf(request.old.dataDir), request.fork, true)
+  if (isExportComplete(report)) await writeOldDataRecord(getRebuildPaths(request.old.dataDir), request.fork, true)
   return report
 }
 
 /** Returns true if all lost writes were exported. */
-export const isWhole = (report: LostReport): boolean => !report.unknown && report.warnings.length === 0
+export const isExportComplete = (report: LostWritesReport): boolean => !report.unknown && report.warnings.length === 0
 
-async function countAndExport(request: ExportRequest): Promise<LostReport> {
+async function countAndExport(request: LostWritesExportRequest): Promise<LostWritesReport> {
   const { old, fork } = request
-  const folders = foldersOf(old.dataDir)
-  if (!isKnown(fork)) return { unknown: true, why: `Cannot tell where the history of ${folders.kept} branched off` }
-  const from = (await isKept(folders, fork)) ? folders.kept : folders.data
+  const folders = getRebuildPaths(old.dataDir)
+  if (!isDivergenceKnown(fork)) return { unknown: true, why: `Cannot tell where the history of ${folders.kept} branched off` }
+  const from = (await hasOldDataCopy(folders, fork)) ? folders.kept : folders.data
   if (!(await exists(join(from, 'pg_wal')))) return { unknown: true, why: `${join(from, 'pg_wal')} is missing` }
   request.onProgress?.('reading the WAL')
-  const walked = await walkOld(request, from)
-  if (walked.unreadable) return { unknown: true, why: walked.unreadable }
+  const scan = await scanOldWal(request, from)
+  if (scan.unreadable) return { unknown: true, why: scan.unreadable }
   request.onProgress?.('keeping the old data')
-  const kept = await ensureKept(old, fork)
-  const first = walked.commits[0]
+  const kept = await ensureOldDataCopy(old, fork)
+  const first = scan.commits[0]
   if (!first) return { unknown: false, transactions: 0, tables: [], files: [], bytes: 0, warnings: [] }
   request.onProgress?.('recovering the old data in isolation')
-  const last = walked.commits.at(-1) ?? first
-  const transactions = walked.commits.length
+  const last = scan.commits.at(-1) ?? first
+  const transactions = scan.commits.length
   try {
-    const loss = await withIsolated(old, kept, async (instance) => {
+    const loss = await withIsolatedCluster(old, kept, async (instance) => {
       await requireRecovered(instance, last.lsn)
-      return exportAll(request, walked, instance)
+      return exportAll(request, scan, instance)
     })
     return { unknown: false, transactions, firstAt: first.at, lastAt: last.at, ...loss }
   } catch (error) {
@@ -97,7 +97,7 @@ async function countAndExport(request: ExportRequest): Promise<LostReport> {
 /**
  * Throws SOURCE_UNFIT if the copy did not recover up to `lsn`. The archive may have more WAL than the copy, which then lacks those rows.
  */
-async function requireRecovered(instance: Isolated, lsn: string): Promise<void> {
+async function requireRecovered(instance: IsolatedOldCluster, lsn: string): Promise<void> {
   const sql = 'select checkpoint_lsn::text as lsn from pg_control_checkpoint()'
   const recovered = await instance.query('postgres', async (client) => (await client.query<{ lsn: string }>(sql)).rows[0]?.lsn ?? '0/0')
   if (parseLsn(recovered) < parseLsn(lsn))
@@ -107,12 +107,12 @@ async function requireRecovered(instance: Isolated, lsn: string): Promise<void> 
     )
 }
 
-async function walkOld({ old, fork, archiveGet }: ExportRequest, dataDir: string): Promise<Walked> {
-  const control = await readControlData({ ...old, dataDir })
+async function scanOldWal({ old, fork, archiveGet }: LostWritesExportRequest, dataDir: string): Promise<WalScanResult> {
+  const control = await readSiteControlData({ ...old, dataDir })
   const workDir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
   // The command that fetches from the archive may run as another user and must be able to traverse this directory.
   await chmod(workDir, 0o711)
-  const walked = await committedAfter({
+  const scan = await scanCommitsAfter({
     binDir: old.binDir,
     walDir: join(dataDir, 'pg_wal'),
     archiveGet,
@@ -122,22 +122,22 @@ async function walkOld({ old, fork, archiveGet }: ExportRequest, dataDir: string
     workDir,
     signal: old.signal,
   })
-  if (walked.unreadable) return walked
+  if (scan.unreadable) return scan
   // Recovery starts at the checkpoint record, so WAL that ends before it is truncated.
-  const short = control.timeline === fork.timeline && parseLsn(walked.end) < parseLsn(control.checkpointLsn)
-  return short ? { ...walked, unreadable: `the WAL ends at ${walked.end}, before the last checkpoint at ${control.checkpointLsn}` } : walked
+  const isTruncated = control.timeline === fork.timeline && parseLsn(scan.end) < parseLsn(control.checkpointLsn)
+  return isTruncated ? { ...scan, unreadable: `the WAL ends at ${scan.end}, before the last checkpoint at ${control.checkpointLsn}` } : scan
 }
 
 async function exportAll(
-  { old, sink, onProgress }: ExportRequest,
-  walked: Walked,
-  instance: Isolated,
+  { old, sink, onProgress }: LostWritesExportRequest,
+  scan: WalScanResult,
+  instance: IsolatedOldCluster,
 ): Promise<Pick<LostWrites, 'tables' | 'files' | 'bytes' | 'warnings'>> {
-  const xids = `{${walked.commits.flatMap(({ xid, subxids }) => [xid, ...subxids]).join(',')}}`
+  const xids = `{${scan.commits.flatMap(({ xid, subxids }) => [xid, ...subxids]).join(',')}}`
   const loss = { tables: [] as LostTable[], files: [] as string[], bytes: 0, warnings: [] as string[] }
-  for (const database of await databasesOf(instance)) {
+  for (const database of await listDatabases(instance)) {
     if (!database.open) {
-      if (changesOf(walked.changesByTable, database.oid).size > 0)
+      if (selectDatabaseChanges(scan.changesByTable, database.oid).size > 0)
         loss.warnings.push(`${database.name}: does not accept connections; its rows are not exported`)
       continue
     }
@@ -149,8 +149,8 @@ async function exportAll(
         binDir: old.binDir,
         database,
         xids,
-        changes: walked.changesByTable,
-        complete: walked.complete,
+        changes: scan.changesByTable,
+        complete: scan.complete,
         sink,
       }),
     )
@@ -159,23 +159,23 @@ async function exportAll(
     loss.bytes += found.bytes
     loss.warnings.push(...found.warnings)
   }
-  const globals = await globalsChanged(instance, walked)
+  const globals = await findChangedGlobals(instance, scan)
   if (globals.length > 0)
     loss.warnings.push(
-      `the lost transactions changed roles, databases or settings of them (${namely(globals)}); such changes are not exported`,
+      `the lost transactions changed roles, databases or settings of them (${formatNameList(globals)}); such changes are not exported`,
     )
   return loss
 }
 
-async function globalsChanged(instance: Isolated, { changesByTable }: Walked): Promise<string[]> {
-  const touched = changesOf(changesByTable, SHARED)
+async function findChangedGlobals(instance: IsolatedOldCluster, { changesByTable }: WalScanResult): Promise<string[]> {
+  const touched = selectDatabaseChanges(changesByTable, SHARED_DATABASE_OID)
   if (touched.size === 0) return []
   const sql = "select relname as name, pg_relation_filenode(oid)::text as file from pg_class where relisshared and relkind = 'r'"
   const catalogs = await instance.query('postgres', async (client) => (await client.query<{ name: string; file: string }>(sql)).rows)
-  return changedGlobals(byName(catalogs, touched))
+  return listChangedSharedCatalogs(indexChangesByName(catalogs, touched))
 }
 
-async function databasesOf(instance: Isolated): Promise<{ oid: number; name: string; open: boolean }[]> {
+async function listDatabases(instance: IsolatedOldCluster): Promise<{ oid: number; name: string; open: boolean }[]> {
   return instance.query('postgres', async (client) => {
     const sql = 'select oid::int as oid, datname as name, datallowconn as open from pg_database order by datname'
     return (await client.query<{ oid: number; name: string; open: boolean }>(sql)).rows
@@ -183,4 +183,4 @@ async function databasesOf(instance: Isolated): Promise<{ oid: number; name: str
 }
 
 /** Database OID under which the WAL records changes to shared catalogs. */
-const SHARED = 0
+const SHARED_DATABASE_OID = 0

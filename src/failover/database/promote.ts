@@ -10,9 +10,9 @@ import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { writeCanary } from './canary.ts'
-import { epochFolder, raiseEpoch, readBeside, underEpoch, writeBeside } from './epoch.ts'
-import { environmentOf, pidsOf, readPosition, type Site, withSite } from './site.ts'
-import { historyName, parentOf, parseLsn } from './wal-position.ts'
+import { epochFolder, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from './epoch.ts'
+import { sitePsqlEnvironment, listSitePids, readPosition, type Site, withSite } from './site.ts'
+import { historyFileName, findParentTimeline, parseLsn } from './wal-position.ts'
 
 export interface PromoteOptions {
   epoch: number
@@ -36,21 +36,22 @@ export interface PromoteReport {
 }
 
 /** Name of the intent file, which is written before the promotion is sent. It lets a retry recognize its own promotion. */
-const INTENT = (epoch: number) => `promote-${epoch}.json`
+const intentFileName = (epoch: number) => `promote-${epoch}.json`
 
 /** Lists the intent files in the site's epoch directory. */
-export async function intentsOf(site: Site): Promise<string[]> {
+export async function listPromotionIntents(site: Site): Promise<string[]> {
   return (await readdir(epochFolder(site))).filter((name) => /^promote-\d+\.json$/.test(name))
 }
 
 /**
  * Removes the intent files of epochs lower than `before`, once their outcome is known. The intent of the current epoch stays for retries.
  */
-export async function removeIntents(site: Site, before: number): Promise<void> {
-  for (const name of await intentsOf(site)) if (Number(/\d+/.exec(name)) < before) await rm(join(epochFolder(site), name), { force: true })
+export async function removePromotionIntents(site: Site, before: number): Promise<void> {
+  for (const name of await listPromotionIntents(site))
+    if (Number(/\d+/.exec(name)) < before) await rm(join(epochFolder(site), name), { force: true })
 }
 
-interface Intent {
+interface PromotionIntent {
   fromTimeline: number
   replayedLsn: string
 }
@@ -62,7 +63,7 @@ interface Intent {
  * @throws LAG_TOO_LARGE if the standby does not replay past `mustReach` within `timeoutMs` (default: 60 s).
  * @throws STANDBY_UNHEALTHY if the site is on the wrong timeline or was promoted outside this run.
  */
-export async function promote(site: Site, options: PromoteOptions): Promise<PromoteReport> {
+export async function promoteStandby(site: Site, options: PromoteOptions): Promise<PromoteReport> {
   const { epoch } = options
   const begun = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
@@ -71,17 +72,17 @@ export async function promote(site: Site, options: PromoteOptions): Promise<Prom
   let intent = await readIntent(site, epoch)
   const alreadyPromoted = !before.standby
   if (alreadyPromoted && !intent)
-    throw unfit(
+    throw standbyUnhealthyError(
       site,
       `is already a primary on timeline ${before.timeline}, and this run did not promote it`,
       'find out who promoted it before you do anything else',
     )
   if (!alreadyPromoted) {
-    const replayedLsn = options.mustReach ? await awaitReach(site, options.mustReach, timeoutMs) : (before.lsn ?? '0/0')
+    const replayedLsn = options.mustReach ? await awaitReplayPast(site, options.mustReach, timeoutMs) : (before.lsn ?? '0/0')
     await options.recordNoReturn()
     intent = { fromTimeline: before.timeline, replayedLsn }
-    await writeBeside(site, INTENT(epoch), JSON.stringify(intent))
-    await send(site, epoch, timeoutMs)
+    await writeEpochFolderFile(site, intentFileName(epoch), JSON.stringify(intent))
+    await sendPromotion(site, epoch, timeoutMs)
   }
   const after = await until(
     async () => {
@@ -90,11 +91,15 @@ export async function promote(site: Site, options: PromoteOptions): Promise<Prom
     },
     { timeoutMs, what: `site ${site.name} to leave recovery`, signal: site.signal },
   )
-  const { fromTimeline, replayedLsn } = intent as Intent
+  const { fromTimeline, replayedLsn } = intent as PromotionIntent
   if (after.timeline <= fromTimeline)
-    throw unfit(site, `was promoted, but is on timeline ${after.timeline}, which is not newer than ${fromTimeline}`, 'read its log')
-  await removeIntents(site, epoch)
-  const fork = await forkOf(site, after.timeline)
+    throw standbyUnhealthyError(
+      site,
+      `was promoted, but is on timeline ${after.timeline}, which is not newer than ${fromTimeline}`,
+      'read its log',
+    )
+  await removePromotionIntents(site, epoch)
+  const fork = await readTimelineBranchPoint(site, after.timeline)
   const canary = options.canary === false ? undefined : await writeCanary(site, { epoch, note: 'promoted' })
   return {
     timeline: after.timeline,
@@ -114,26 +119,26 @@ export async function promote(site: Site, options: PromoteOptions): Promise<Prom
 export async function isPromoted(site: Site): Promise<boolean> {
   const position = await withSite(site, readPosition).catch(() => undefined)
   if (position) return !position.standby
-  if ((await pidsOf(site)).length > 0) {
+  if ((await listSitePids(site)).length > 0) {
     throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot tell whether site ${site.name} was promoted: it runs, but does not answer`, {
       object: site.name,
       retryable: true,
     })
   }
   // A promotion removes standby.signal before the server accepts writes.
-  return !(await present(join(site.dataDir, 'standby.signal')))
+  return !(await fileExists(join(site.dataDir, 'standby.signal')))
 }
 
-export const present = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
+export const fileExists = (path: string): Promise<boolean> => lstat(path).then(() => true, ifMissing(false))
 
-async function send(site: Site, epoch: number, timeoutMs: number): Promise<void> {
+async function sendPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {
   const sql = `select case when pg_is_in_recovery() then pg_promote(true, ${Math.ceil(timeoutMs / 1000)}) end`
   const psql = {
     program: join(site.binDir, 'psql'),
     args: ['-X', '-A', '-t', '-q', '-v', 'ON_ERROR_STOP=1', '-c', sql],
-    env: environmentOf(site),
+    env: sitePsqlEnvironment(site),
   }
-  await underEpoch(site, epoch, psql, { timeoutMs: timeoutMs + 15_000 })
+  await runUnderEpoch(site, epoch, psql, { timeoutMs: timeoutMs + 15_000 })
 }
 
 /**
@@ -142,7 +147,11 @@ async function send(site: Site, epoch: number, timeoutMs: number): Promise<void>
  * @throws STANDBY_UNHEALTHY if the standby is on another timeline.
  * @throws LAG_TOO_LARGE after `timeoutMs`.
  */
-export async function awaitReach(site: Site, { lsn, timeline }: { lsn: string; timeline: number }, timeoutMs: number): Promise<string> {
+export async function awaitReplayPast(
+  site: Site,
+  { lsn, timeline }: { lsn: string; timeline: number },
+  timeoutMs: number,
+): Promise<string> {
   let seen = await withSite(site, readPosition)
   if (seen.timeline !== timeline) {
     // A standby records a timeline switch only at its next restartpoint, which may be hours away. Force one.
@@ -150,7 +159,7 @@ export async function awaitReach(site: Site, { lsn, timeline }: { lsn: string; t
     seen = await withSite(site, readPosition)
   }
   if (seen.timeline !== timeline)
-    throw unfit(
+    throw standbyUnhealthyError(
       site,
       `is on timeline ${seen.timeline}, but the old primary stopped on ${timeline}`,
       'rebuild it: holdfast rebuild-standby <group>',
@@ -178,21 +187,21 @@ export async function awaitReach(site: Site, { lsn, timeline }: { lsn: string; t
   return seen.lsn as string
 }
 
-async function readIntent(site: Site, epoch: number): Promise<Intent | undefined> {
-  const text = await readBeside(site, INTENT(epoch))
-  return text ? (JSON.parse(text) as Intent) : undefined
+async function readIntent(site: Site, epoch: number): Promise<PromotionIntent | undefined> {
+  const text = await readEpochFolderFile(site, intentFileName(epoch))
+  return text ? (JSON.parse(text) as PromotionIntent) : undefined
 }
 
 /**
  * Returns the parent timeline and the branch position from the history file. The timeline that a standby reports can lag behind its replay.
  */
-export async function forkOf(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
-  const path = join(site.dataDir, 'pg_wal', historyName(timeline))
-  const fork = parentOf(await readFile(path, 'utf8'))
-  if (!fork) throw unfit(site, `has no history of timeline ${timeline}`, `check ${path}`)
+export async function readTimelineBranchPoint(site: Site, timeline: number): Promise<{ timeline: number; lsn: string }> {
+  const path = join(site.dataDir, 'pg_wal', historyFileName(timeline))
+  const fork = findParentTimeline(await readFile(path, 'utf8'))
+  if (!fork) throw standbyUnhealthyError(site, `has no history of timeline ${timeline}`, `check ${path}`)
   return fork
 }
 
-function unfit(site: Site, why: string, next: string): HoldfastError {
+function standbyUnhealthyError(site: Site, why: string, next: string): HoldfastError {
   return new HoldfastError('STANDBY_UNHEALTHY', `site ${site.name} ${why}`, { object: site.name, next })
 }

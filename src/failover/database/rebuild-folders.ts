@@ -4,9 +4,9 @@ import { rm } from 'node:fs/promises'
 import { join, resolve } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { readJson, removeDurably, renameDurably, writeDurably } from '../../storage/durable.ts'
-import { controlFile, isPinned, pinnedFile } from './control-data.ts'
+import { controlFile, isStartBlocked, blockedControlFile } from './control-data.ts'
 
-export interface Folders {
+export interface RebuildPaths {
   data: string
   /** Copy of the data directory as it was after fencing. It is kept at least until the standby is streaming. */
   kept: string
@@ -23,7 +23,7 @@ export interface Folders {
 }
 
 /** Returns the absolute paths that a rebuild of `dataDir` uses. */
-export function foldersOf(dataDir: string): Folders {
+export function getRebuildPaths(dataDir: string): RebuildPaths {
   const data = resolve(dataDir)
   return {
     data,
@@ -40,18 +40,18 @@ export function foldersOf(dataDir: string): Folders {
  * Progress of a rebuild. At stage `begun` the rebuild directory is incomplete. At stage `copied` it is complete but not yet in place.
  * `token` identifies the attempt, so that a stale attempt cannot continue.
  */
-export interface Mark {
+export interface RebuildProgress {
   method: 'rewind' | 'reclone'
   stage: 'begun' | 'copied'
   token: string
 }
 
-export async function readMark(folders: Folders): Promise<Mark | undefined> {
-  return readJson<Mark>(folders.mark)
+export async function readRebuildProgress(folders: RebuildPaths): Promise<RebuildProgress | undefined> {
+  return readJson<RebuildProgress>(folders.mark)
 }
 
-export async function beginMark(folders: Folders, method: Mark['method']): Promise<Mark> {
-  const mark: Mark = { method, stage: 'begun', token: randomUUID() }
+export async function markRebuildBegun(folders: RebuildPaths, method: RebuildProgress['method']): Promise<RebuildProgress> {
+  const mark: RebuildProgress = { method, stage: 'begun', token: randomUUID() }
   await writeDurably(folders.mark, JSON.stringify(mark))
   return mark
 }
@@ -60,20 +60,20 @@ export async function beginMark(folders: Folders, method: Mark['method']): Promi
  * Records that the rebuild directory is complete.
  * @throws EPOCH_STALE if another attempt has started in the meantime.
  */
-export async function advanceMark(folders: Folders, mine: Mark): Promise<Mark> {
-  const now = await readMark(folders)
+export async function markRebuildCopied(folders: RebuildPaths, mine: RebuildProgress): Promise<RebuildProgress> {
+  const now = await readRebuildProgress(folders)
   if (now?.token !== mine.token) {
     throw new HoldfastError('EPOCH_STALE', `this attempt is stale: a newer one rebuilds ${folders.data}`, {
       object: folders.mark,
       details: { now, mine },
     })
   }
-  const mark: Mark = { ...mine, stage: 'copied' }
+  const mark: RebuildProgress = { ...mine, stage: 'copied' }
   await writeDurably(folders.mark, JSON.stringify(mark))
   return mark
 }
 
-export async function clearMark(folders: Folders): Promise<void> {
+export async function clearRebuildProgress(folders: RebuildPaths): Promise<void> {
   await removeDurably(folders.mark)
 }
 
@@ -81,7 +81,7 @@ export async function clearMark(folders: Folders): Promise<void> {
  * Makes a stopped data directory startable as a primary. Undoes the rename of the control file, and removes the PID file and recovery
  * signal files.
  */
-export async function asPrimary(site: { dataDir: string }): Promise<void> {
-  if (await isPinned(site)) await renameDurably(pinnedFile(site), controlFile(site))
+export async function makeStartableAsPrimary(site: { dataDir: string }): Promise<void> {
+  if (await isStartBlocked(site)) await renameDurably(blockedControlFile(site), controlFile(site))
   for (const name of ['postmaster.pid', 'standby.signal', 'recovery.signal']) await rm(join(site.dataDir, name), { force: true })
 }

@@ -3,20 +3,28 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
-import { giveTo } from '../../drivers/postgres-common/folder.ts'
+import { changeOwner } from '../../drivers/postgres-common/folder.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { requireFree } from './disk-space.ts'
-import { underEpoch } from './epoch.ts'
-import { isKept, removeFolder } from './kept-copy.ts'
-import { writeNote } from './kept-note.ts'
-import { advanceMark, beginMark, type Folders } from './rebuild-folders.ts'
-import { configSource, finish, holdPlace, own, type Rebuilding, type Rebuilt, resume } from './rebuild.ts'
-import { checkpointed } from './rewind.ts'
-import { pidsOf, type Site, siteUser, withSite } from './site.ts'
+import { requireFreeSpace } from './disk-space.ts'
+import { runUnderEpoch } from './epoch.ts'
+import { hasOldDataCopy, removeFolder } from './kept-copy.ts'
+import { writeOldDataRecord } from './kept-note.ts'
+import { markRebuildCopied, markRebuildBegun, type RebuildPaths } from './rebuild-folders.ts'
+import {
+  findConfigSource,
+  finishRebuild,
+  ensurePlaceholderDir,
+  claimSite,
+  type RebuildRequest,
+  type RebuildResult,
+  resumeRebuild,
+} from './rebuild.ts'
+import { checkpointPrimary } from './rewind.ts'
+import { listSitePids, type Site, siteUser, withSite } from './site.ts'
 import { awaitSlotFree, ensureSlot } from './slots.ts'
 
-export interface RecloneRequest extends Rebuilding {
+export interface RecloneRequest extends RebuildRequest {
   onProgress?: (phase: string) => void
   /** True if all of the site's data came from the primary. The copy of the old data can then be deleted without an export. */
   worthless?: boolean | undefined
@@ -29,37 +37,37 @@ export interface RecloneRequest extends Rebuilding {
  * @throws SOURCE_UNFIT if the data directory is in use, a copy from an earlier failback exists, or the primary has tablespaces.
  * @throws SPACE_SHORT if the disk has no room for the new copy.
  */
-export async function reclone(request: RecloneRequest): Promise<Rebuilt> {
+export async function reclone(request: RecloneRequest): Promise<RebuildResult> {
   const { site, primary } = request
-  const folders = await own(request)
-  const timeline = await checkpointed(primary)
+  const folders = await claimSite(request)
+  const timeline = await checkpointPrimary(primary)
   await ensureSlot(primary)
-  const resumed = await resume({ ...request, folders, method: 'reclone', timeline })
+  const resumed = await resumeRebuild({ ...request, folders, method: 'reclone', timeline })
   if (resumed) return resumed
-  const old = await oldData(request, folders)
-  const mark = await beginMark(folders, 'reclone')
+  const old = await locateOldData(request, folders)
+  const mark = await markRebuildBegun(folders, 'reclone')
   await removeFolder(folders.rebuild)
-  await vacate(request, folders, old)
-  await requireFree(site.dataDir, await sizeOf(primary), `a copy of site ${primary.name}`)
+  await vacateDataDir(request, folders, old)
+  await requireFreeSpace(site.dataDir, await readPrimaryBytes(primary), `a copy of site ${primary.name}`)
   request.onProgress?.('copying the primary')
-  await baseBackup(request, folders.rebuild)
-  return finish({
+  await runBaseBackup(request, folders.rebuild)
+  return finishRebuild({
     ...request,
     folders,
-    mark: await advanceMark(folders, mark),
-    configFrom: await configSource(folders, request.fork),
+    mark: await markRebuildCopied(folders, mark),
+    configFrom: await findConfigSource(folders, request.fork),
     timeline,
   })
 }
 
-type OldData = 'none' | 'kept' | 'only here'
+type OldDataLocation = 'none' | 'kept' | 'only here'
 
 /**
  * Returns where the old data is stored.
  * @throws SOURCE_UNFIT if the data directory is in use, or the existing copy belongs to another divergence point.
  */
-async function oldData({ site, fork }: RecloneRequest, folders: Folders): Promise<OldData> {
-  const pids = await pidsOf(site)
+async function locateOldData({ site, fork }: RecloneRequest, folders: RebuildPaths): Promise<OldDataLocation> {
+  const pids = await listSitePids(site)
   if (pids.length > 0)
     throw new HoldfastError('SOURCE_UNFIT', `Cannot replace ${folders.data}: process ${pids.join(', ')} uses it`, {
       object: folders.data,
@@ -67,29 +75,29 @@ async function oldData({ site, fork }: RecloneRequest, folders: Folders): Promis
     })
   const old = await readdir(folders.data).catch(ifMissing<string[]>([]))
   if (old.length === 0) return 'none'
-  return (await isKept(folders, fork)) ? 'kept' : 'only here'
+  return (await hasOldDataCopy(folders, fork)) ? 'kept' : 'only here'
 }
 
 /**
  * Empties the data directory without losing data. Its content becomes the preserved copy, or is deleted if a copy for this divergence point
  * exists.
  */
-async function vacate({ fork, worthless }: RecloneRequest, folders: Folders, old: OldData): Promise<void> {
+async function vacateDataDir({ fork, worthless }: RecloneRequest, folders: RebuildPaths, old: OldDataLocation): Promise<void> {
   if (old === 'kept') {
     await removeFolder(folders.partial)
     await renameDurably(folders.data, folders.partial)
   } else if (old === 'only here') {
-    await writeNote(folders, fork, worthless)
+    await writeOldDataRecord(folders, fork, worthless)
     await renameDurably(folders.data, folders.kept)
   }
-  await holdPlace(folders)
+  await ensurePlaceholderDir(folders)
   await rm(folders.partial, { recursive: true, force: true, maxRetries: 5 })
 }
 
-async function baseBackup({ site, primary, epoch }: RecloneRequest, target: string): Promise<void> {
+async function runBaseBackup({ site, primary, epoch }: RecloneRequest, target: string): Promise<void> {
   await mkdir(target, { mode: 0o700 })
   const user = siteUser(site)
-  if (user) await giveTo(user, target)
+  if (user) await changeOwner(user, target)
   await awaitSlotFree(primary)
   const { replicationUser, replicationPassword, slot, sslmode } = primary.database
   const connection = formatConnection({
@@ -102,14 +110,14 @@ async function baseBackup({ site, primary, epoch }: RecloneRequest, target: stri
   const args = ['-D', target, '-X', 'stream', '-c', 'fast', '-S', slot, '--no-password', '-d', connection]
   const env = { LC_ALL: 'C', ...(replicationPassword ? { PGPASSWORD: replicationPassword } : {}) }
   // Run in the target directory, so that `removeFolder` finds and stops a pg_basebackup that outlived its worker.
-  await underEpoch(site, epoch, { program: join(site.binDir, 'pg_basebackup'), args, env, user, cwd: target }, { waitMs: 30_000 })
+  await runUnderEpoch(site, epoch, { program: join(site.binDir, 'pg_basebackup'), args, env, user, cwd: target }, { waitMs: 30_000 })
 }
 
 /**
  * Returns the total size of the primary's databases in bytes.
  * @throws SOURCE_UNFIT if the primary has tablespaces, which a reclone cannot map.
  */
-async function sizeOf(primary: Site): Promise<number> {
+async function readPrimaryBytes(primary: Site): Promise<number> {
   const { rows } = await withSite(primary, (client) =>
     client.query<{ bytes: string; spaces: string }>(
       'select sum(pg_database_size(oid)) as bytes, (select count(*) from pg_tablespace where oid > 1664) as spaces from pg_database',

@@ -1,16 +1,16 @@
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { readControlData } from './control-data.ts'
+import { readSiteControlData } from './control-data.ts'
 import { raiseEpoch } from './epoch.ts'
-import { findFork } from './fork.ts'
+import { findDivergence } from './fork.ts'
 import { exists } from './kept-copy.ts'
-import { unpin } from './pin.ts'
-import { pidsOf, type Site } from './site.ts'
-import { isStandby, release } from './standby.ts'
+import { unblockStart } from './pin.ts'
+import { listSitePids, type Site } from './site.ts'
+import { isStandby, startStandby } from './standby.ts'
 import { configureStandby } from './standby-config.ts'
 import { parseLsn } from './wal-position.ts'
 
-export interface Rejoin {
+export interface RejoinRequest {
   site: Site
   primary: Site
   epoch: number
@@ -22,23 +22,23 @@ export interface Rejoin {
  *
  * @throws STANDBY_UNHEALTHY if the site runs as a primary, or has writes that the new primary lacks and must be rewound.
  */
-export async function rejoin({ site, primary, epoch }: Rejoin): Promise<void> {
+export async function rejoinAsStandby({ site, primary, epoch }: RejoinRequest): Promise<void> {
   await raiseEpoch(site, epoch)
-  if ((await pidsOf(site)).length === 0) {
-    if (!(await isStandby(site.dataDir))) await requireClean(site, primary)
+  if ((await listSitePids(site)).length === 0) {
+    if (!(await isStandby(site.dataDir))) await requireCleanStopBeforeDivergence(site, primary)
     await configureStandby({ site, primary, dir: site.dataDir, configFrom: site.dataDir })
-    await unpin(site, epoch)
+    await unblockStart(site, epoch)
   } else if (!(await exists(join(site.dataDir, 'standby.signal')))) {
     throw new HoldfastError('STANDBY_UNHEALTHY', `Cannot start site ${site.name} as a standby: it runs as a primary`, {
       object: site.name,
       next: 'fence it first',
     })
   }
-  await release(site, epoch)
+  await startStandby(site, epoch)
 }
 
-async function requireClean(site: Site, primary: Site): Promise<void> {
-  const [control, fork] = [await readControlData(site), await findFork(site, primary)]
+async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Promise<void> {
+  const [control, fork] = [await readSiteControlData(site), await findDivergence(site, primary)]
   if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
   throw new HoldfastError(
     'STANDBY_UNHEALTHY',

@@ -4,7 +4,7 @@ import { type Site, withSite } from './site.ts'
 import { parseLsn } from './wal-position.ts'
 
 /** Replication lag of a standby. Unknown lag is never reported as zero. */
-export interface Lag {
+export interface ReplicationLag {
   /** False if the lag cannot be measured, for example if a site does not answer or the timelines differ. Treat unknown lag as too large. */
   known: boolean
   /** Bytes of the primary's WAL that the standby has not replayed. */
@@ -33,21 +33,21 @@ interface StandbyRow {
   age: number | null
 }
 
-const STANDBY = `select pg_is_in_recovery() as standby, pg_last_wal_receive_lsn()::text as received, pg_last_wal_replay_lsn()::text as replayed,
+const STANDBY_STATUS_SQL = `select pg_is_in_recovery() as standby, pg_last_wal_receive_lsn()::text as received, pg_last_wal_replay_lsn()::text as replayed,
   coalesce((select status = 'streaming' from pg_stat_wal_receiver), false) as streaming,
   case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end as paused, nullif(current_setting('recovery_min_apply_delay'), '0') as delay,
   (select greatest(min_recovery_end_timeline, (select timeline_id from pg_control_checkpoint()),
     (select received_tli from pg_stat_wal_receiver)) from pg_control_recovery()) as timeline,
   extract(epoch from clock_timestamp() - pg_last_xact_replay_timestamp())::float8 as age`
 
-const PRIMARY = `select case when pg_is_in_recovery() then null else pg_current_wal_insert_lsn()::text end as lsn,
+const PRIMARY_POSITION_SQL = `select case when pg_is_in_recovery() then null else pg_current_wal_insert_lsn()::text end as lsn,
   case when pg_is_in_recovery() then null else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
 /**
  * Measures the standby's lag. Returns `known: false` if a site is unreachable. The standby is queried first, so concurrent writes count as
  * lag and the result is never too low.
  */
-export async function lagOf(primary: Site | undefined, standby: Site): Promise<Lag> {
+export async function measureLag(primary: Site | undefined, standby: Site): Promise<ReplicationLag> {
   let row: StandbyRow
   try {
     row = await readStandby(standby)
@@ -59,7 +59,7 @@ export async function lagOf(primary: Site | undefined, standby: Site): Promise<L
     timeline: row.timeline,
     ...(row.received ? { receivedLsn: row.received } : {}),
     ...(row.replayed ? { replayedLsn: row.replayed } : {}),
-    ...heldBy(row),
+    ...explainReplayDelay(row),
   }
   if (!row.standby) return { ...seen, known: false, why: `site ${standby.name} is not a standby` }
   if (!row.replayed) return { ...seen, known: false, why: `site ${standby.name} has replayed nothing yet` }
@@ -67,7 +67,7 @@ export async function lagOf(primary: Site | undefined, standby: Site): Promise<L
   try {
     const position = await withSite(
       primary,
-      async (client) => (await client.query<{ lsn: string | null; timeline: number | null }>(PRIMARY)).rows[0],
+      async (client) => (await client.query<{ lsn: string | null; timeline: number | null }>(PRIMARY_POSITION_SQL)).rows[0],
     )
     if (!position?.lsn) return { ...seen, known: false, why: `site ${primary.name} is in recovery itself` }
     if (position.timeline !== row.timeline) {
@@ -87,7 +87,7 @@ export async function lagOf(primary: Site | undefined, standby: Site): Promise<L
   }
 }
 
-function heldBy({ standby, paused, delay }: StandbyRow): Pick<Lag, 'held'> {
+function explainReplayDelay({ standby, paused, delay }: StandbyRow): Pick<ReplicationLag, 'held'> {
   if (!standby) return {}
   if (paused) return { held: 'its replay is paused: select pg_wal_replay_resume();' }
   if (delay === null) return {}
@@ -95,10 +95,10 @@ function heldBy({ standby, paused, delay }: StandbyRow): Pick<Lag, 'held'> {
 }
 
 function readStandby(standby: Site): Promise<StandbyRow> {
-  return withSite(standby, async (client) => (await client.query<StandbyRow>(STANDBY)).rows[0] as StandbyRow)
+  return withSite(standby, async (client) => (await client.query<StandbyRow>(STANDBY_STATUS_SQL)).rows[0] as StandbyRow)
 }
 
-export interface Slot {
+export interface ReplicationSlot {
   name: string
   kind: string
   active: boolean
@@ -112,7 +112,7 @@ export interface Slot {
 }
 
 /** Lists the site's replication slots and the WAL that each retains. */
-export async function slotsOf(site: Site): Promise<Slot[]> {
+export async function listSlots(site: Site): Promise<ReplicationSlot[]> {
   const rows = await withSite(
     site,
     async (client) =>

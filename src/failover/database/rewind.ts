@@ -11,15 +11,15 @@ import { formatConnection, withClient } from '../../drivers/postgres-common/conn
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { readControlData } from './control-data.ts'
-import { underEpoch } from './epoch.ts'
-import type { Fork } from './fork.ts'
-import { rewindGrants } from './grants.ts'
-import { copyAside, ensureKept, removeFolder } from './kept-copy.ts'
-import { advanceMark, asPrimary, beginMark, type Folders } from './rebuild-folders.ts'
-import { finish, holdPlace, own, type Rebuilt, resume } from './rebuild.ts'
+import { readSiteControlData } from './control-data.ts'
+import { runUnderEpoch } from './epoch.ts'
+import type { DivergencePoint } from './fork.ts'
+import { listMissingRewindGrants } from './grants.ts'
+import { copyDataDirectory, ensureOldDataCopy, removeFolder } from './kept-copy.ts'
+import { markRebuildCopied, makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './rebuild-folders.ts'
+import { finishRebuild, ensurePlaceholderDir, claimSite, type RebuildResult, resumeRebuild } from './rebuild.ts'
 import { ensureSlot } from './slots.ts'
-import { connectionOf, readPosition, type Site, siteUser, withSite } from './site.ts'
+import { siteConnectionString, readPosition, type Site, siteUser, withSite } from './site.ts'
 import { parseLsn } from './wal-position.ts'
 
 export interface RewindRequest {
@@ -27,7 +27,7 @@ export interface RewindRequest {
   site: Site
   primary: Site
   /** Undefined if the site has no data that can be rewound. */
-  fork: Fork | undefined
+  fork: DivergencePoint | undefined
   epoch: number
   /** Command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
   restoreCommand?: string | undefined
@@ -42,7 +42,7 @@ export interface RewindRequest {
  * @throws REWIND_FAILED if the site cannot be rewound. Use `reclone` then. The old data is preserved.
  * @throws SOURCE_UNFIT if no configured role has the privileges that pg_rewind needs.
  */
-export async function rewind(request: RewindRequest): Promise<Rebuilt> {
+export async function rewind(request: RewindRequest): Promise<RebuildResult> {
   const { site, primary, fork } = request
   if (!fork)
     throw new HoldfastError(
@@ -50,19 +50,19 @@ export async function rewind(request: RewindRequest): Promise<Rebuilt> {
       `Cannot rewind site ${site.name}: its data is missing, or belongs to another branch than that of ${primary.name}`,
       { object: site.dataDir },
     )
-  const folders = await own(request)
-  const timeline = await checkpointed(primary)
+  const folders = await claimSite(request)
+  const timeline = await checkpointPrimary(primary)
   // Create the slot first, so that the primary retains the WAL that is written during the rebuild.
   await ensureSlot(primary)
-  const resumed = await resume({ ...request, folders, method: 'rewind', timeline })
+  const resumed = await resumeRebuild({ ...request, folders, method: 'rewind', timeline })
   if (resumed) return resumed
   request.onProgress?.('keeping the old data')
-  const kept = await ensureKept(site, fork, request.worthless).catch(asRewindFailure)
-  const mark = await beginMark(folders, 'rewind')
+  const kept = await ensureOldDataCopy(site, fork, request.worthless).catch(throwAsRewindFailure)
+  const mark = await markRebuildBegun(folders, 'rewind')
   await prepareTarget(site, folders, kept)
   request.onProgress?.('rewinding')
   await runRewind({ ...request, fork }, folders.rebuild)
-  return finish({ ...request, folders, mark: await advanceMark(folders, mark), configFrom: kept, timeline })
+  return finishRebuild({ ...request, folders, mark: await markRebuildCopied(folders, mark), configFrom: kept, timeline })
 }
 
 /**
@@ -71,7 +71,7 @@ export async function rewind(request: RewindRequest): Promise<Rebuilt> {
  * pg_rewind reads the timeline from the control file, which only a checkpoint updates. Right after a promotion it would otherwise print "no
  * rewind required" and exit with 0.
  */
-export async function checkpointed(primary: Site): Promise<number> {
+export async function checkpointPrimary(primary: Site): Promise<number> {
   return withSite(primary, async (client) => {
     await client.query('checkpoint')
     const { timeline, standby } = await readPosition(client)
@@ -86,7 +86,7 @@ export async function checkpointed(primary: Site): Promise<number> {
 }
 
 /** Puts the old data in the rebuild directory. The first attempt renames the data directory, and a retry copies from the preserved copy. */
-async function prepareTarget(site: Site, folders: Folders, kept: string): Promise<void> {
+async function prepareTarget(site: Site, folders: RebuildPaths, kept: string): Promise<void> {
   await removeFolder(folders.rebuild)
   const old = await readdir(folders.data).catch(ifMissing<string[]>([]))
   if (old.length > 0) {
@@ -99,25 +99,25 @@ async function prepareTarget(site: Site, folders: Folders, kept: string): Promis
         `Cannot rewind site ${site.name}: an earlier attempt stopped half-way, and the tablespaces are outside ${kept}`,
         { object: site.dataDir },
       )
-    await copyAside(kept, folders.rebuild, site.signal)
+    await copyDataDirectory(kept, folders.rebuild, site.signal)
   }
-  await holdPlace(folders)
-  await asPrimary({ dataDir: folders.rebuild })
+  await ensurePlaceholderDir(folders)
+  await makeStartableAsPrimary({ dataDir: folders.rebuild })
 }
 
-type Forked = RewindRequest & { fork: Fork }
+type DivergedRewindRequest = RewindRequest & { fork: DivergencePoint }
 
-async function runRewind(request: Forked, target: string): Promise<void> {
+async function runRewind(request: DivergedRewindRequest, target: string): Promise<void> {
   const { site, primary, epoch } = request
-  const control = await readControlData({ ...site, dataDir: target })
+  const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.raw['wal_log_hints setting'] !== 'on' && control.raw['Data page checksum version'] === '0') {
     throw new HoldfastError('REWIND_FAILED', `Cannot rewind site ${site.name}: it has neither data checksums nor wal_log_hints`, {
       object: site.dataDir,
     })
   }
-  const config = await configArguments(site, target)
+  const config = await writeTargetConfig(site, target)
   const restores = await setRestoreCommand(request, target, config)
-  const { connection, env } = await sourceConnection(primary)
+  const { connection, env } = await selectSourceConnection(primary)
   const args = [
     '-R',
     ...(restores ? ['-c'] : []),
@@ -127,13 +127,13 @@ async function runRewind(request: Forked, target: string): Promise<void> {
     ...config.map((file) => `--config-file=${file}`),
   ]
   const command = { program: join(site.binDir, 'pg_rewind'), args, env: { ...env, LC_ALL: 'C' }, user: siteUser(site), cwd: target }
-  const { stdout, stderr } = await underEpoch(site, epoch, command, { waitMs: 30_000 }).catch(asRewindFailure)
+  const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(request, target)
 }
 
 /** Validates a "no rewind required" result. It is correct only if the site shut down cleanly before the divergence point. */
-async function requireAncestor({ site, fork }: Forked, target: string): Promise<void> {
-  const control = await readControlData({ ...site, dataDir: target })
+async function requireAncestor({ site, fork }: DivergedRewindRequest, target: string): Promise<void> {
+  const control = await readSiteControlData({ ...site, dataDir: target })
   if (control.state === 'shut down' && parseLsn(control.checkpointLsn) < parseLsn(fork.lsn)) return
   throw new HoldfastError(
     'REWIND_FAILED',
@@ -146,7 +146,7 @@ async function requireAncestor({ site, fork }: Forked, target: string): Promise<
  * A configuration in `configDir` sets `data_directory` to the real path. Writes a file that includes that configuration and overrides the
  * path with `target`, and returns its name.
  */
-async function configArguments(site: Site, target: string): Promise<string[]> {
+async function writeTargetConfig(site: Site, target: string): Promise<string[]> {
   if (!site.configDir) return []
   const file = join(target, 'holdfast.conf')
   await writeFile(file, `include '${join(site.configDir, 'postgresql.conf')}'\ndata_directory = '${target}'\n`)
@@ -159,7 +159,9 @@ async function setRestoreCommand({ site, restoreCommand }: RewindRequest, target
     return true
   }
   const args = ['-D', target, ...config.flatMap((file) => ['-c', `config_file=${file}`]), '-C', 'restore_command']
-  const { stdout } = await run({ program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: target }).catch(asRewindFailure)
+  const { stdout } = await run({ program: join(site.binDir, 'postgres'), args, user: siteUser(site), cwd: target }).catch(
+    throwAsRewindFailure,
+  )
   return stdout.trim() !== ''
 }
 
@@ -167,7 +169,7 @@ async function setRestoreCommand({ site, restoreCommand }: RewindRequest, target
  * Finds a role and database with the grants that pg_rewind needs. Prefers the replication role to the group's user. The password is passed
  * in the environment.
  */
-async function sourceConnection(primary: Site): Promise<{ connection: string; env: Record<string, string> }> {
+async function selectSourceConnection(primary: Site): Promise<{ connection: string; env: Record<string, string> }> {
   const { user, password, replicationUser, replicationPassword, dbname, sslmode } = primary.database
   const missing: string[] = []
   for (const role of [
@@ -175,7 +177,9 @@ async function sourceConnection(primary: Site): Promise<{ connection: string; en
     { name: user, password },
   ]) {
     for (const database of new Set([dbname, 'postgres'])) {
-      const lacks = await withClient(connectionOf(primary, { dbname: database }), {}, (client) => rewindGrants(client, role.name))
+      const lacks = await withClient(siteConnectionString(primary, { dbname: database }), {}, (client) =>
+        listMissingRewindGrants(client, role.name),
+      )
       missing.push(...lacks)
       if (lacks.length > 0) continue
       const connection = formatConnection({ host: primary.address, port: String(primary.port), user: role.name, dbname: database, sslmode })
@@ -196,7 +200,7 @@ async function sourceConnection(primary: Site): Promise<{ connection: string; en
  * Converts PROCESS_FAILED and SOURCE_UNFIT to REWIND_FAILED, which leads to a reclone. Other errors, such as a cancellation or a stale
  * epoch, are rethrown.
  */
-function asRewindFailure(cause: unknown): never {
+function throwAsRewindFailure(cause: unknown): never {
   const code = cause instanceof HoldfastError ? cause.code : undefined
   if (code !== 'PROCESS_FAILED' && code !== 'SOURCE_UNFIT') throw cause
   throw new HoldfastError('REWIND_FAILED', messageOf(cause), {

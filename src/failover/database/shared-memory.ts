@@ -4,17 +4,17 @@ import { run } from '../../process/run.ts'
 import { ifMissing } from '../../storage/missing.ts'
 
 /** The System V shared memory segment of a postmaster. While any process is attached to it, part of the server is alive. */
-export interface Segment {
+export interface SharedMemorySegment {
   key: number
   id: string
 }
-export interface PidFile {
+export interface PostmasterPidFile {
   pid: number
-  segment?: Segment
+  segment?: SharedMemorySegment
 }
 
 /** Parses postmaster.pid. Does not check whether the process exists. */
-export async function readPidFile(site: { dataDir: string }): Promise<PidFile | undefined> {
+export async function readPidFile(site: { dataDir: string }): Promise<PostmasterPidFile | undefined> {
   const lines = (await readFile(join(site.dataDir, 'postmaster.pid'), 'utf8').catch(ifMissing(''))).split('\n')
   // The PID is negative for a single-user server, which pg_rewind may start.
   const pid = Math.abs(Number(lines[0]))
@@ -26,7 +26,7 @@ export async function readPidFile(site: { dataDir: string }): Promise<PidFile | 
 /**
  * Returns the number of attached processes, or 0 if the segment no longer exists. The key must match too, because segment IDs are reused.
  */
-export async function attachedTo(segment: Segment): Promise<number> {
+export async function countAttachedProcesses(segment: SharedMemorySegment): Promise<number> {
   const table = await readFile('/proc/sysvipc/shm', 'utf8')
   for (const line of table.split('\n').slice(1)) {
     const [key, id, , , , , attached] = line.trim().split(/\s+/)
@@ -36,6 +36,6 @@ export async function attachedTo(segment: Segment): Promise<number> {
 }
 
 /** Removes the segment of a killed postmaster if no process is attached. */
-export async function removeSegment(segment: Segment): Promise<void> {
-  if ((await attachedTo(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
+export async function removeSharedMemory(segment: SharedMemorySegment): Promise<void> {
+  if ((await countAttachedProcesses(segment)) === 0) await run({ program: 'ipcrm', args: ['-m', segment.id] }, { accept: [0, 1] })
 }

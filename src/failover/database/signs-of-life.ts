@@ -9,26 +9,26 @@ import { isListening } from './witnesses.ts'
  * Can take about 35 s, because a cut connection shows only as silence. `brief` watches the standby for only a second, for use after a fence
  * command has confirmed the isolation.
  */
-export async function signsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
+export async function findSignsOfLife(old: Site, standby: Site, { brief = false } = {}): Promise<string[]> {
   if (await isListening(old)) return [`its server answers at ${old.address}:${old.port}`]
-  const receives = await stillReceives(standby, brief ? BRIEF_MS : Number.POSITIVE_INFINITY)
+  const receives = await isStillReceiving(standby, brief ? BRIEF_WATCH_MS : Number.POSITIVE_INFINITY)
   return receives ? [`${standby.name} still receives its WAL`] : []
 }
 
-interface Receiver {
+interface WalReceiverRow {
   /** Time of the last message of any kind from the primary. */
   heardAt: string
   silentMs: number
   timeoutMs: number
 }
 
-const RECEIVER = `select last_msg_receipt_time::text as "heardAt",
+const WAL_RECEIVER_SQL = `select last_msg_receipt_time::text as "heardAt",
     1000 * extract(epoch from pg_catalog.clock_timestamp() - last_msg_receipt_time)::float8 as "silentMs",
     (select setting::float8 from pg_catalog.pg_settings where name = 'wal_receiver_timeout') as "timeoutMs"
   from pg_catalog.pg_stat_wal_receiver where status = 'streaming' and last_msg_receipt_time is not null`
 
-const LOOK_MS = 500
-const BRIEF_MS = 1_000
+const RECEIVER_POLL_MS = 500
+const BRIEF_WATCH_MS = 1_000
 
 /**
  * Returns true if the standby receives a new message from its primary.
@@ -36,20 +36,21 @@ const BRIEF_MS = 1_000
  * The receiver keeps reporting `streaming` for `wal_receiver_timeout` after the primary was cut off, or forever if that timeout is
  * disabled. After half the timeout it requests a reply from an idle primary, so longer silence means that the primary is unreachable.
  */
-async function stillReceives(standby: Site, patienceMs: number): Promise<boolean> {
-  const look = () => withSite(standby, async (client) => (await client.query<Receiver>(RECEIVER)).rows[0])
+async function isStillReceiving(standby: Site, patienceMs: number): Promise<boolean> {
+  const readReceiver = () => withSite(standby, async (client) => (await client.query<WalReceiverRow>(WAL_RECEIVER_SQL)).rows[0])
   const begun = performance.now()
-  const first = await look()
-  for (let now = first; now; now = await look()) {
+  const first = await readReceiver()
+  for (let now = first; now; now = await readReceiver()) {
     if (now.heardAt !== first?.heardAt) return true
-    if (now.silentMs > longestSilence(now) || performance.now() - begun > patienceMs) return false
-    await delay(LOOK_MS, undefined, standby.signal ? { signal: standby.signal } : {})
+    if (now.silentMs > maxSilenceMs(now) || performance.now() - begun > patienceMs) return false
+    await delay(RECEIVER_POLL_MS, undefined, standby.signal ? { signal: standby.signal } : {})
   }
   return false
 }
 
-const DEFAULT_TIMEOUT_MS = 60_000
-const ANSWER_MS = 5_000
+const DEFAULT_RECEIVER_TIMEOUT_MS = 60_000
+const REPLY_MARGIN_MS = 5_000
 
 /** Longest expected silence of a healthy, idle primary, in milliseconds. */
-const longestSilence = ({ timeoutMs }: Receiver): number => Math.min(timeoutMs || DEFAULT_TIMEOUT_MS, DEFAULT_TIMEOUT_MS) / 2 + ANSWER_MS
+const maxSilenceMs = ({ timeoutMs }: WalReceiverRow): number =>
+  Math.min(timeoutMs || DEFAULT_RECEIVER_TIMEOUT_MS, DEFAULT_RECEIVER_TIMEOUT_MS) / 2 + REPLY_MARGIN_MS

@@ -2,11 +2,11 @@
 import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
 import { type Client, formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
-import { postgresUser } from '../../drivers/postgres-common/folder.ts'
-import { programsFor, versionOfFiles, type WithPrograms } from '../../drivers/postgres-common/programs.ts'
+import { resolvePostgresUser } from '../../drivers/postgres-common/folder.ts'
+import { findBinDir, readDataDirVersion, type WithPrograms } from '../../drivers/postgres-common/programs.ts'
 import { psqlEnvironment } from '../../drivers/postgres-common/session.ts'
 import { processesIn } from '../../process/in-folder.ts'
-import { type ControlData, isPinned, readControlData } from './control-data.ts'
+import { type SiteControlData, isStartBlocked, readSiteControlData } from './control-data.ts'
 import { readEpoch } from './epoch.ts'
 
 /** A configured site with its name, the group's database settings with resolved secrets, and a cancellation signal. */
@@ -20,10 +20,10 @@ export interface Site extends WithPrograms<SiteConfig> {
  * Returns the directory of the PostgreSQL programs that match the site's data directory, or its preserved copy during a rebuild. A worker
  * on another host has neither and can use any client version. Missing programs fail only when they are run.
  */
-export async function programsOfSite({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
+export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'binDir' | 'dataDir'>): Promise<string> {
   if (binDir !== undefined) return binDir
-  const version = (await versionOfFiles(dataDir)) ?? (await versionOfFiles(`${dataDir}.before-rewind`))
-  const fitting = programsFor({ version, server: version !== undefined })
+  const version = (await readDataDirVersion(dataDir)) ?? (await readDataDirVersion(`${dataDir}.before-rewind`))
+  const fitting = findBinDir({ version, server: version !== undefined })
   return fitting.catch(() => `/usr/lib/postgresql/${version ?? 15}/bin`)
 }
 
@@ -47,7 +47,7 @@ export interface SiteState {
 }
 
 /** Returns the libpq connection string of the group's user. It may contain the password, so never pass it as a command-line argument. */
-export function connectionOf(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
+export function siteConnectionString(site: Site, options: { dbname?: string; timeoutSeconds?: number } = {}): string {
   const { user, password, dbname, sslmode } = site.database
   return formatConnection({
     host: site.address,
@@ -62,47 +62,47 @@ export function connectionOf(site: Site, options: { dbname?: string; timeoutSeco
 }
 
 /** Returns the environment for psql. Sets `role` to `none`, which overrides any default role that the database owner has configured. */
-export const environmentOf = (site: Site): Record<string, string> => psqlEnvironment(connectionOf(site), { role: 'none' })
+export const sitePsqlEnvironment = (site: Site): Record<string, string> => psqlEnvironment(siteConnectionString(site), { role: 'none' })
 
 /**
  * Runs `use` in a session on the site.
  * @throws SOURCE_UNREACHABLE if the connection fails.
  */
 export function withSite<T>(site: Site, use: (client: Client) => Promise<T>): Promise<T> {
-  return withClient(connectionOf(site), {}, use)
+  return withClient(siteConnectionString(site), {}, use)
 }
 
 /** Returns the operating system user for running PostgreSQL programs on the site. */
-export const siteUser = (site: Site): string | undefined => postgresUser(site.osUser)
+export const siteUser = (site: Site): string | undefined => resolvePostgresUser(site.osUser)
 
 /** Lists the PIDs of the processes that use the site's data directory, in ascending order. */
-export async function pidsOf(site: { dataDir: string }): Promise<number[]> {
+export async function listSitePids(site: { dataDir: string }): Promise<number[]> {
   return (await processesIn(site.dataDir)).map(({ pid }) => pid).sort((a, b) => a - b)
 }
 
 /** Returns the state of a site. Must run on the site's host. A server that does not answer is reported as `down`. */
 export async function inspectSite(site: Site): Promise<SiteState> {
-  const [pids, pinned, epoch, answer] = await Promise.all([pidsOf(site), isPinned(site), readEpoch(site), askRole(site)])
-  const control = await readControlData(site).catch(() => undefined)
-  return { running: pids.length > 0, pids, pinned, epoch, ...fromControl(control), ...answer }
+  const [pids, pinned, epoch, answer] = await Promise.all([listSitePids(site), isStartBlocked(site), readEpoch(site), queryRole(site)])
+  const control = await readSiteControlData(site).catch(() => undefined)
+  return { running: pids.length > 0, pids, pinned, epoch, ...stateFromControlData(control), ...answer }
 }
 
-function fromControl(control: ControlData | undefined): Partial<SiteState> {
+function stateFromControlData(control: SiteControlData | undefined): Partial<SiteState> {
   if (!control) return {}
   const { state, systemId, timeline, checkpointLsn, raw } = control
   return { controlState: state, systemId, timeline, lsn: checkpointLsn, walLevel: raw['wal_level setting'] }
 }
 
-const ROLE = `select pg_is_in_recovery() as standby, nullif(current_setting('synchronous_standby_names'), '') as "waitsFor",
+const POSITION_SQL = `select pg_is_in_recovery() as standby, nullif(current_setting('synchronous_standby_names'), '') as "waitsFor",
   case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end::text as lsn,
   case when pg_is_in_recovery()
     then (select greatest(min_recovery_end_timeline, (select timeline_id from pg_control_checkpoint()),
       (select received_tli from pg_stat_wal_receiver)) from pg_control_recovery())
     else ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int end as timeline`
 
-type Answer = Pick<SiteState, 'role' | 'answer' | 'waitsFor'> & { lsn?: string; timeline?: number }
+type RoleQueryResult = Pick<SiteState, 'role' | 'answer' | 'waitsFor'> & { lsn?: string; timeline?: number }
 
-async function askRole(site: Site): Promise<Answer> {
+async function queryRole(site: Site): Promise<RoleQueryResult> {
   try {
     const { standby, lsn, timeline, waitsFor } = await withSite(site, readPosition)
     return { role: standby ? 'standby' : 'primary', lsn: lsn ?? undefined, timeline, ...(waitsFor && { waitsFor }) }
@@ -111,7 +111,7 @@ async function askRole(site: Site): Promise<Answer> {
   }
 }
 
-export interface Position {
+export interface SitePosition {
   standby: boolean
   waitsFor: string | null
   lsn: string | null
@@ -119,7 +119,7 @@ export interface Position {
 }
 
 /** Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated timeline. */
-export async function readPosition(client: Client): Promise<Position> {
-  const { rows } = await client.query<Position>(ROLE)
-  return rows[0] as Position
+export async function readPosition(client: Client): Promise<SitePosition> {
+  const { rows } = await client.query<SitePosition>(POSITION_SQL)
+  return rows[0] as SitePosition
 }

@@ -1,7 +1,7 @@
 import { HoldfastError } from '../../core/errors.ts'
-import type { Finding } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/driver.ts'
 import { until } from '../../process/wait.ts'
-import { slotsOf } from './replication.ts'
+import { listSlots } from './replication.ts'
 import { type Site, withSite } from './site.ts'
 
 /**
@@ -11,7 +11,7 @@ import { type Site, withSite } from './site.ts'
  */
 export async function ensureSlot(primary: Site): Promise<void> {
   const name = primary.database.slot
-  const found = (await slotsOf(primary)).find((slot) => slot.name === name)
+  const found = (await listSlots(primary)).find((slot) => slot.name === name)
   if (found && found.kind !== 'physical') {
     throw new HoldfastError('SOURCE_UNFIT', `Cannot use the slot ${name} on site ${primary.name}: it is ${found.kind}, not physical`, {
       object: name,
@@ -36,7 +36,7 @@ export async function ensureSlot(primary: Site): Promise<void> {
  */
 export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
   const name = site.database.slot
-  const found = (await slotsOf(site)).find((slot) => slot.name === name)
+  const found = (await listSlots(site)).find((slot) => slot.name === name)
   if (!found) return 'absent'
   if (found.active)
     throw new HoldfastError('BUSY', `Cannot remove the slot ${name} on site ${site.name}: a standby uses it`, {
@@ -52,14 +52,14 @@ export async function dropSlot(site: Site): Promise<'dropped' | 'absent'> {
 /** Waits until the group's slot is inactive. It can stay active for a while after its WAL receiver was killed. */
 export async function awaitSlotFree(primary: Site, timeoutMs = 90_000): Promise<void> {
   const name = primary.database.slot
-  const free = async () => !(await slotsOf(primary)).some((slot) => slot.name === name && slot.active)
+  const free = async () => !(await listSlots(primary)).some((slot) => slot.name === name && slot.active)
   await until(free, { timeoutMs, everyMs: 200, what: `slot ${name} on site ${primary.name} to be free`, signal: primary.signal })
 }
 
 /** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */
-export async function idleSlots(site: Site): Promise<Finding> {
-  const idle = (await slotsOf(site)).filter(({ active, walStatus }) => !active && walStatus !== undefined && walStatus !== 'reserved')
-  const told = idle.map(({ name, walStatus, retainedBytes, why }) =>
+export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
+  const idle = (await listSlots(site)).filter(({ active, walStatus }) => !active && walStatus !== undefined && walStatus !== 'reserved')
+  const descriptions = idle.map(({ name, walStatus, retainedBytes, why }) =>
     walStatus === 'lost' ? `${name} is lost${why ? ` (${why})` : ''}` : `${name} keeps ${retainedBytes} bytes of WAL`,
   )
   const name = `slots of ${site.name}`
@@ -68,13 +68,13 @@ export async function idleSlots(site: Site): Promise<Finding> {
   return {
     name,
     ok: false,
-    detail: `these slots have no consumer: ${told.join(', ')}`,
+    detail: `these slots have no consumer: ${descriptions.join(', ')}`,
     next: `start their consumers, or drop the slots: ${drop}`,
   }
 }
 
 /** Checks that `max_slot_wal_keep_size` is set. Without it, the slot of a failed standby can fill the disk with WAL. */
-export async function slotBound(site: Site): Promise<Finding> {
+export async function checkSlotWalLimit(site: Site): Promise<HealthCheckResult> {
   const { rows } = await withSite(site, (client) =>
     client.query<{ mb: string; text: string }>(
       "select setting as mb, current_setting('max_slot_wal_keep_size') as text from pg_settings where name = 'max_slot_wal_keep_size'",

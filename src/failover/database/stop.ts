@@ -7,12 +7,12 @@ import { HoldfastError } from '../../core/errors.ts'
 import { processesIn, signalAll } from '../../process/in-folder.ts'
 import type { Command } from '../../process/command.ts'
 import { until } from '../../process/wait.ts'
-import { awaitOwnEnd, releaseArchiver, saysShutDown } from './ending.ts'
-import { assertEpoch, underEpoch } from './epoch.ts'
+import { awaitServerExit, stopArchiverEarly, isCleanlyShutDown } from './ending.ts'
+import { assertEpoch, runUnderEpoch } from './epoch.ts'
 import { readPidFile } from './shared-memory.ts'
-import { pidsOf, type Site, siteUser } from './site.ts'
+import { listSitePids, type Site, siteUser } from './site.ts'
 
-export interface Stopped {
+export interface SiteStopResult {
   /**
    * True if the control file says `shut down`, which is never the case for a running or crashed server. All acknowledged writes then
    * precede the shutdown checkpoint.
@@ -22,7 +22,7 @@ export interface Stopped {
   killed: number[]
 }
 
-export interface StopOptions {
+export interface SiteStopOptions {
   epoch: number
   mode: 'planned' | 'unplanned'
   timeoutMs: number
@@ -30,25 +30,25 @@ export interface StopOptions {
 
 const LINGER_MS = 5_000
 /** Extra time for a final checkpoint or archive command that outlasts the stop timeout. Shorter than the activity timeout. */
-const OWN_END_MS = 180_000
+const SLOW_SHUTDOWN_TIMEOUT_MS = 180_000
 
-export async function stopSite(site: Site, options: StopOptions): Promise<Stopped> {
-  if ((await pidsOf(site)).length === 0) return { clean: await saysShutDown(site), how: 'was down', killed: [] }
+export async function stopSite(site: Site, options: SiteStopOptions): Promise<SiteStopResult> {
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'was down', killed: [] }
   const { epoch, mode, timeoutMs } = options
-  const releasing = releaseArchiver(site, epoch)
+  const releasing = stopArchiverEarly(site, epoch)
   try {
     const exitCode = await pgCtlStop(site, epoch, 'fast', timeoutMs)
     // An archive command of the stopped server may still be exiting.
-    if (exitCode === 0) await nobodyLeft(site, LINGER_MS).catch(() => {})
+    if (exitCode === 0) await awaitNoProcesses(site, LINGER_MS).catch(() => {})
     // Wait for a slow shutdown, so that the operator is not asked about a server that is about to stop.
-    if (mode === 'planned') await awaitOwnEnd(site, OWN_END_MS)
+    if (mode === 'planned') await awaitServerExit(site, SLOW_SHUTDOWN_TIMEOUT_MS)
   } finally {
     await releasing.end()
   }
-  if ((await pidsOf(site)).length === 0) return { clean: await saysShutDown(site), how: 'fast', killed: [] }
-  if (mode === 'planned') throw await undecided(site, timeoutMs)
+  if ((await listSitePids(site)).length === 0) return { clean: await isCleanlyShutDown(site), how: 'fast', killed: [] }
+  if (mode === 'planned') throw await stopTimeoutError(site, timeoutMs)
   await pgCtlStop(site, epoch, 'immediate', LINGER_MS)
-  const killed = await killAll(site, epoch)
+  const killed = await killSiteProcesses(site, epoch)
   return { clean: false, how: killed.length > 0 ? 'killed' : 'immediate', killed }
 }
 
@@ -58,7 +58,7 @@ export async function stopSite(site: Site, options: StopOptions): Promise<Stoppe
  */
 async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', timeoutMs: number): Promise<number | undefined> {
   const postmaster = await readPidFile(site)
-  if (!postmaster || !(await pidsOf(site)).includes(postmaster.pid)) return undefined
+  if (!postmaster || !(await listSitePids(site)).includes(postmaster.pid)) return undefined
   const seconds = Math.max(1, Math.ceil(timeoutMs / 1000))
   const command: Command = {
     program: join(site.binDir, 'pg_ctl'),
@@ -66,11 +66,11 @@ async function pgCtlStop(site: Site, epoch: number, mode: 'fast' | 'immediate', 
     cwd: '/',
     user: siteUser(site),
   }
-  return (await underEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
+  return (await runUnderEpoch(site, epoch, command, { accept: [0, 1], timeoutMs: (seconds + 15) * 1000 })).exitCode
 }
 
 /** Sends SIGKILL to all processes in the data directory until none is left, and returns their PIDs. */
-export async function killAll(site: Site, epoch: number): Promise<number[]> {
+export async function killSiteProcesses(site: Site, epoch: number): Promise<number[]> {
   const killed = new Set<number>()
   await until(
     async () => {
@@ -86,8 +86,8 @@ export async function killAll(site: Site, epoch: number): Promise<number[]> {
   return [...killed]
 }
 
-function nobodyLeft(site: Site, timeoutMs: number): Promise<true> {
-  return until(async () => (await pidsOf(site)).length === 0, {
+function awaitNoProcesses(site: Site, timeoutMs: number): Promise<true> {
+  return until(async () => (await listSitePids(site)).length === 0, {
     timeoutMs,
     everyMs: 20,
     what: `site ${site.name} to end`,
@@ -95,7 +95,7 @@ function nobodyLeft(site: Site, timeoutMs: number): Promise<true> {
   })
 }
 
-async function undecided(site: Site, timeoutMs: number): Promise<HoldfastError> {
+async function stopTimeoutError(site: Site, timeoutMs: number): Promise<HoldfastError> {
   const left = await processesIn(site.dataDir)
   const names = left.map(({ pid, name }) => `${pid} (${name})`).join(', ')
   return new HoldfastError(

@@ -1,13 +1,13 @@
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../process/run.ts'
-import { expand, settingOf } from './archive-status.ts'
-import { withControlView } from './control-data.ts'
+import { expandCommandTemplate, readSiteSetting } from './archive-status.ts'
+import { withControlFileDir } from './control-data.ts'
 import { exists } from './kept-copy.ts'
 import { type Site, siteUser } from './site.ts'
-import { historyName } from './wal-position.ts'
+import { historyFileName } from './wal-position.ts'
 
-const HISTORY = 'holdfast.history'
+const HISTORY_PROBE_FILE = 'holdfast.history'
 
 /**
  * Returns true if the archive has the timeline after the primary's, as left by a site that was promoted by hand and abandoned. By default a
@@ -15,12 +15,12 @@ const HISTORY = 'holdfast.history'
  *
  * `site.dataDir` is the stopped standby. A failed fetch counts as a missing file, as it does for PostgreSQL.
  */
-export async function isMisled(site: Site, timeline: number): Promise<boolean> {
-  const template = await settingOf(site, 'restore_command')
+export async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> {
+  const template = await readSiteSetting(site, 'restore_command')
   if (template === '') return false
-  const into = join(site.dataDir, HISTORY)
-  const command = expand(template, { f: historyName(timeline + 1), p: HISTORY })
-  await withControlView(site, (pgPath) =>
+  const into = join(site.dataDir, HISTORY_PROBE_FILE)
+  const command = expandCommandTemplate(template, { f: historyFileName(timeline + 1), p: HISTORY_PROBE_FILE })
+  await withControlFileDir(site, (pgPath) =>
     run(
       { program: 'sh', args: ['-c', command], user: siteUser(site), cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } },
       { signal: site.signal, timeoutMs: 60_000 },

@@ -3,7 +3,7 @@ import { until } from '../../process/wait.ts'
 import { hasCanary, writeCanary } from './canary.ts'
 import { type Site, withSite } from './site.ts'
 
-export interface Streaming {
+export interface StreamingReport {
   streaming: true
   slot: string
   canaryAt: string
@@ -20,22 +20,22 @@ export interface StreamingOptions {
  *
  * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
  */
-export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: StreamingOptions): Promise<Streaming> {
+export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, epoch }: StreamingOptions): Promise<StreamingReport> {
   const began = performance.now()
-  const left = () => Math.max(1_000, timeoutMs - (performance.now() - began))
+  const remainingMs = () => Math.max(1_000, timeoutMs - (performance.now() - began))
   const { slot } = primary.database
-  await attained(
-    () => streams(primary, standby),
-    left(),
+  await awaitStandbyCondition(
+    () => checkStreaming(primary, standby),
+    remainingMs(),
     primary,
     (why) => `site ${standby.name} does not stream from ${primary.name} through slot ${slot}: ${why}`,
     standby,
   )
   const written = await writeCanary(primary, { epoch, note: `site ${standby.name} streams` })
   const arrives = async () => (await hasCanary(standby, written)) || 'it has not arrived yet'
-  await attained(
+  await awaitStandbyCondition(
     arrives,
-    left(),
+    remainingMs(),
     primary,
     (why) => `a row that was written on ${primary.name} at ${written.at} does not arrive on ${standby.name}: ${why}`,
     standby,
@@ -44,7 +44,7 @@ export async function awaitStreaming(primary: Site, standby: Site, { timeoutMs, 
 }
 
 /** Polls until `check` returns true. After a timeout, its last message or error becomes the reason in a STANDBY_UNHEALTHY error. */
-async function attained(
+async function awaitStandbyCondition(
   check: () => Promise<true | string>,
   timeoutMs: number,
   primary: Site,
@@ -52,23 +52,23 @@ async function attained(
   standby: Site,
 ): Promise<void> {
   let why = 'no answer yet'
-  const look = async () => {
+  const poll = async () => {
     const answer = await check().catch((error: unknown) => messageOf(error))
     if (answer !== true) why = answer
     return answer === true
   }
-  await until(look, { timeoutMs, everyMs: 100, what: 'the standby', signal: primary.signal }).catch((cause: unknown) => {
+  await until(poll, { timeoutMs, everyMs: 100, what: 'the standby', signal: primary.signal }).catch((cause: unknown) => {
     if (cause instanceof HoldfastError && cause.code === 'CANCELLED') throw cause
     throw new HoldfastError('STANDBY_UNHEALTHY', describe(why), { object: standby.name, cause })
   })
 }
 
-const SENDERS = `select s.state, exists (select from pg_replication_slots where slot_name = $2 and active_pid = s.pid) as "ours"
+const WAL_SENDERS_SQL = `select s.state, exists (select from pg_replication_slots where slot_name = $2 and active_pid = s.pid) as "ours"
   from pg_stat_replication s where s.application_name = $1`
 
-async function streams(primary: Site, standby: Site): Promise<true | string> {
+async function checkStreaming(primary: Site, standby: Site): Promise<true | string> {
   const { rows } = await withSite(primary, (client) =>
-    client.query<{ state: string; ours: boolean }>(SENDERS, [standby.name, primary.database.slot]),
+    client.query<{ state: string; ours: boolean }>(WAL_SENDERS_SQL, [standby.name, primary.database.slot]),
   )
   if (rows.some(({ state, ours }) => state === 'streaming' && ours)) return true
   return rows.map(({ state, ours }) => `${state}${ours ? '' : ', not through the slot'}`).join('; ') || 'it is not connected'

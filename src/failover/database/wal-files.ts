@@ -7,7 +7,7 @@ import { segmentName, segmentStart } from './wal-position.ts'
 /** Fetches a segment from the archive to the path `into`. Resolves to false if the archive does not have it. */
 export type ArchiveGet = (segment: string, into: string) => Promise<boolean>
 
-export interface WalSource {
+export interface WalSegmentSource {
   walDir: string
   archiveGet?: ArchiveGet | undefined
   timeline: number
@@ -16,13 +16,13 @@ export interface WalSource {
 const SEGMENT = /^[0-9A-F]{24}$/
 const HEADER_BYTES = 40
 
-interface Header {
+interface SegmentHeader {
   pageAddress: bigint
   segmentBytes: number
 }
 
 /** Reads the header of a segment's first page. Returns undefined if the file is missing or is not WAL. */
-async function headerOf(path: string): Promise<Header | undefined> {
+async function readSegmentHeader(path: string): Promise<SegmentHeader | undefined> {
   const file = await open(path, 'r').catch(ifMissing(undefined))
   if (!file) return undefined
   try {
@@ -36,9 +36,9 @@ async function headerOf(path: string): Promise<Header | undefined> {
 }
 
 /** Returns the segment size from the first readable segment, or undefined if there is none. Throws if the directory cannot be listed. */
-export async function segmentBytesOf(walDir: string): Promise<number | undefined> {
+export async function readSegmentBytes(walDir: string): Promise<number | undefined> {
   for (const name of (await readdir(walDir)).filter((one) => SEGMENT.test(one))) {
-    const header = await headerOf(join(walDir, name))
+    const header = await readSegmentHeader(join(walDir, name))
     if (header && header.segmentBytes > 0) return header.segmentBytes
   }
   return undefined
@@ -46,14 +46,14 @@ export async function segmentBytesOf(walDir: string): Promise<number | undefined
 
 /** Returns true if the file holds the segment that begins at `start`. A recycled file has the right name but still holds older pages. */
 export async function holdsSegment(path: string, start: bigint): Promise<boolean> {
-  return (await headerOf(path))?.pageAddress === start
+  return (await readSegmentHeader(path))?.pageAddress === start
 }
 
 /**
  * Links the segment that contains `position` into `folder`. Falls back to the archive if the local file is missing or recycled. Returns
  * false if neither has the segment.
  */
-export async function linkSegment(source: WalSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
+export async function linkSegment(source: WalSegmentSource, position: bigint, segmentBytes: number, folder: string): Promise<boolean> {
   const name = segmentName(source.timeline, position, segmentBytes)
   const local = join(source.walDir, name)
   const target = join(folder, name)
@@ -65,7 +65,7 @@ export async function linkSegment(source: WalSource, position: bigint, segmentBy
   return holdsSegment(target, segmentStart(position, segmentBytes))
 }
 
-export interface Assembled {
+export interface CollectedSegments {
   folder: string
   begin: bigint
   /** Position after the last segment found without a gap. */
@@ -75,21 +75,26 @@ export interface Assembled {
 }
 
 /** Collects consecutive segments in `folder`, from the segment that contains `from` to the first missing segment. */
-export async function assembleForward(source: WalSource, from: bigint, segmentBytes: number, folder: string): Promise<Assembled> {
+export async function collectSegments(
+  source: WalSegmentSource,
+  from: bigint,
+  segmentBytes: number,
+  folder: string,
+): Promise<CollectedSegments> {
   await rm(folder, { recursive: true, force: true })
   await mkdir(folder, { recursive: true })
   const begin = segmentStart(from, segmentBytes)
   let end = begin
   while (await linkSegment(source, end, segmentBytes, folder)) end += BigInt(segmentBytes)
-  return { folder, begin, end, beyondGap: await firstBeyond(source, end, segmentBytes) }
+  return { folder, begin, end, beyondGap: await findSegmentAfterGap(source, end, segmentBytes) }
 }
 
-async function firstBeyond({ walDir, timeline }: WalSource, end: bigint, segmentBytes: number): Promise<string | undefined> {
+async function findSegmentAfterGap({ walDir, timeline }: WalSegmentSource, end: bigint, segmentBytes: number): Promise<string | undefined> {
   const prefix = segmentName(timeline, end, segmentBytes).slice(0, 8)
   for (const name of (await readdir(walDir)).filter((one) => SEGMENT.test(one) && one.startsWith(prefix)).sort()) {
-    const header = await headerOf(join(walDir, name))
-    const itsOwn = header && segmentName(timeline, header.pageAddress, segmentBytes) === name
-    if (itsOwn && header.pageAddress >= end) return name
+    const header = await readSegmentHeader(join(walDir, name))
+    const isNotRecycled = header && segmentName(timeline, header.pageAddress, segmentBytes) === name
+    if (isNotRecycled && header.pageAddress >= end) return name
   }
   return undefined
 }

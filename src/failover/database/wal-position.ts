@@ -29,7 +29,7 @@ export function segmentStart(position: bigint, segmentBytes: number): bigint {
 }
 
 /** Returns the name of a timeline's history file. */
-export function historyName(timeline: number): string {
+export function historyFileName(timeline: number): string {
   return `${timeline.toString(16).toUpperCase().padStart(8, '0')}.history`
 }
 
@@ -37,16 +37,16 @@ export function historyName(timeline: number): string {
  * Returns the LSN at which a later timeline branched off `timeline`, given the text of the later timeline's history file. Returns undefined
  * if `timeline` is not an ancestor.
  */
-export function forkPoint(history: string, timeline: number): string | undefined {
-  return ancestors(history).find((one) => one.timeline === timeline)?.lsn
+export function findBranchLsn(history: string, timeline: number): string | undefined {
+  return parseAncestors(history).find((one) => one.timeline === timeline)?.lsn
 }
 
 /** Returns the parent timeline and the branch position from the text of a history file, or undefined if the text is empty. */
-export function parentOf(history: string): { timeline: number; lsn: string } | undefined {
-  return ancestors(history).at(-1)
+export function findParentTimeline(history: string): { timeline: number; lsn: string } | undefined {
+  return parseAncestors(history).at(-1)
 }
 
-function ancestors(history: string): { timeline: number; lsn: string }[] {
+function parseAncestors(history: string): { timeline: number; lsn: string }[] {
   return history.split('\n').flatMap((line) => {
     const [, timeline, lsn] = /^\s*(\d+)\s+([0-9A-Fa-f]+\/[0-9A-Fa-f]+)/.exec(line) ?? []
     return timeline && lsn ? [{ timeline: Number(timeline), lsn: lsn.toUpperCase() }] : []

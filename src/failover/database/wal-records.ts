@@ -6,13 +6,13 @@ export interface WalRecord {
   lsn: string
   description: string
 }
-export interface Commit {
+export interface WalCommit {
   xid: number
   subxids: number[]
   at: string
   lsn: string
 }
-export interface Changes {
+export interface RowChangeCounts {
   inserts: number
   updates: number
   deletes: number
@@ -38,7 +38,7 @@ export function parseRecord(line: string): WalRecord | undefined {
 }
 
 /** Parses a commit record, including the commit of a prepared transaction. pg_waldump must have run with `TZ=UTC`. */
-export function parseCommit(record: WalRecord): Commit | undefined {
+export function parseCommit(record: WalRecord): WalCommit | undefined {
   if (record.manager !== 'Transaction') return undefined
   const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
   if (!day) return undefined
@@ -49,14 +49,14 @@ export function parseCommit(record: WalRecord): Commit | undefined {
 }
 
 /** Parses a heap record into row change counts. `relation` is `<database oid>/<file node>`. */
-export function parseChange(record: WalRecord): { relation: string; changes: Changes } | undefined {
+export function parseChange(record: WalRecord): { relation: string; changes: RowChangeCounts } | undefined {
   if (record.manager !== 'Heap' && record.manager !== 'Heap2') return undefined
   const [, database, file] = RELATION.exec(record.description) ?? []
-  const changes = changesOf(record.description)
+  const changes = countRowChanges(record.description)
   return changes && database ? { relation: `${database}/${file}`, changes } : undefined
 }
 
-function changesOf(description: string): Changes | undefined {
+function countRowChanges(description: string): RowChangeCounts | undefined {
   const verb = /^[A-Z_]+/.exec(description)?.[0]
   if (verb === 'INSERT') return { inserts: 1, updates: 0, deletes: 0 }
   if (verb === 'MULTI_INSERT') return { inserts: Number(TUPLES.exec(description)?.[1] ?? 0), updates: 0, deletes: 0 }
@@ -77,14 +77,14 @@ export function parseNextXid(record: WalRecord): number | undefined {
   return found === undefined ? undefined : Number(found)
 }
 
-export interface Tally {
+export interface CommitTally {
   add(line: string): void
   /** How many records were read. */
   records: number
   /** Commits at or after `from`, in WAL order. */
-  commits: Commit[]
+  commits: WalCommit[]
   /** Changes of those transactions by `<database oid>/<file node>`. */
-  changes: Map<string, Changes>
+  changes: Map<string, RowChangeCounts>
   /** Returns true if every counted transaction began within the WAL that was read. */
   coversAll(): boolean
 }
@@ -93,11 +93,11 @@ export interface Tally {
  * Creates an accumulator for pg_waldump lines. It counts commits at or after the LSN `from`, with all their changes, including changes
  * before `from`.
  */
-export function createTally(from: string): Tally {
+export function createTally(from: string): CommitTally {
   const start = parseLsn(from)
-  const open = new Map<number, Map<string, Changes>>()
+  const open = new Map<number, Map<string, RowChangeCounts>>()
   let firstNextXid: number | undefined
-  const tally: Tally = {
+  const tally: CommitTally = {
     commits: [],
     changes: new Map(),
     records: 0,
@@ -107,13 +107,13 @@ export function createTally(from: string): Tally {
       tally.records++
       firstNextXid ??= parseNextXid(record)
       const change = parseChange(record)
-      if (change) return note(open, record.xid, change.relation, change.changes)
+      if (change) return recordUncommittedChange(open, record.xid, change.relation, change.changes)
       const commit = parseCommit(record)
       if (!commit) return
       const counts = parseLsn(record.lsn) >= start
       if (counts) tally.commits.push(commit)
       for (const xid of [commit.xid, ...commit.subxids]) {
-        if (counts) for (const [relation, changes] of open.get(xid) ?? []) addTo(tally.changes, relation, changes)
+        if (counts) for (const [relation, changes] of open.get(xid) ?? []) addChanges(tally.changes, relation, changes)
         open.delete(xid)
       }
     },
@@ -125,13 +125,18 @@ export function createTally(from: string): Tally {
   return tally
 }
 
-function note(open: Map<number, Map<string, Changes>>, xid: number, relation: string, changes: Changes): void {
-  const mine = open.get(xid) ?? new Map<string, Changes>()
+function recordUncommittedChange(
+  open: Map<number, Map<string, RowChangeCounts>>,
+  xid: number,
+  relation: string,
+  changes: RowChangeCounts,
+): void {
+  const mine = open.get(xid) ?? new Map<string, RowChangeCounts>()
   open.set(xid, mine)
-  addTo(mine, relation, changes)
+  addChanges(mine, relation, changes)
 }
 
-function addTo(sum: Map<string, Changes>, relation: string, { inserts, updates, deletes }: Changes): void {
-  const so = sum.get(relation) ?? { inserts: 0, updates: 0, deletes: 0 }
-  sum.set(relation, { inserts: so.inserts + inserts, updates: so.updates + updates, deletes: so.deletes + deletes })
+function addChanges(sum: Map<string, RowChangeCounts>, relation: string, { inserts, updates, deletes }: RowChangeCounts): void {
+  const current = sum.get(relation) ?? { inserts: 0, updates: 0, deletes: 0 }
+  sum.set(relation, { inserts: current.inserts + inserts, updates: current.updates + updates, deletes: current.deletes + deletes })
 }

@@ -3,15 +3,22 @@ import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
-import { majorOf, versionOf } from '../../drivers/postgres-common/programs.ts'
+import { parseMajorVersion, readProgramVersion } from '../../drivers/postgres-common/programs.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { type ArchiveGet, type Assembled, assembleForward, linkSegment, segmentBytesOf, type WalSource } from './wal-files.ts'
-import { forkPoint, formatLsn, historyName, parseLsn, segmentStart } from './wal-position.ts'
-import { type Changes, type Commit, createTally, type Tally } from './wal-records.ts'
+import {
+  type ArchiveGet,
+  type CollectedSegments,
+  collectSegments,
+  linkSegment,
+  readSegmentBytes,
+  type WalSegmentSource,
+} from './wal-files.ts'
+import { findBranchLsn, formatLsn, historyFileName, parseLsn, segmentStart } from './wal-position.ts'
+import { type RowChangeCounts, type WalCommit, createTally, type CommitTally } from './wal-records.ts'
 
-export interface WalkRequest {
+export interface WalScanRequest {
   binDir: string
   walDir: string
   /** Fetches segments that pg_wal has recycled. */
@@ -26,10 +33,10 @@ export interface WalkRequest {
   signal?: AbortSignal | undefined
 }
 
-export interface Walked {
-  commits: Commit[]
+export interface WalScanResult {
+  commits: WalCommit[]
   /** Changes of those transactions by `<database oid>/<file node>`. */
-  changesByTable: Map<string, Changes>
+  changesByTable: Map<string, RowChangeCounts>
   /** LSN of the last record, or the end of the last segment if that is full. Never lower than `from`. */
   end: string
   /** True if every transaction was read from its start. Otherwise deletions before `from` may be missing. */
@@ -42,14 +49,14 @@ export interface Walked {
 const FIRST_PAGE_HEADER = 40n
 
 /** Outcome of one pg_waldump run. */
-interface Reading {
+interface WaldumpOutcome {
   nothingFound: boolean
   stoppedAt: bigint | undefined
   message: string
 }
 
-export async function committedAfter(request: WalkRequest): Promise<Walked> {
-  const nothing = (unreadable: string): Walked => ({
+export async function scanCommitsAfter(request: WalScanRequest): Promise<WalScanResult> {
+  const unreadableResult = (unreadable: string): WalScanResult => ({
     commits: [],
     changesByTable: new Map(),
     end: request.from,
@@ -57,55 +64,66 @@ export async function committedAfter(request: WalkRequest): Promise<Walked> {
     unreadable,
   })
   try {
-    const segmentBytes = request.segmentBytes ?? (await segmentBytesOf(request.walDir).catch(() => undefined))
-    if (segmentBytes === undefined) return nothing(`${request.walDir} cannot be read, or has no WAL`)
-    return await walk(request, segmentBytes, nothing)
+    const segmentBytes = request.segmentBytes ?? (await readSegmentBytes(request.walDir).catch(() => undefined))
+    if (segmentBytes === undefined) return unreadableResult(`${request.walDir} cannot be read, or has no WAL`)
+    return await scanWal(request, segmentBytes, unreadableResult)
   } finally {
     await rm(request.workDir, { recursive: true, force: true })
   }
 }
 
-async function walk(request: WalkRequest, segmentBytes: number, nothing: (why: string) => Walked): Promise<Walked> {
+async function scanWal(
+  request: WalScanRequest,
+  segmentBytes: number,
+  unreadableResult: (why: string) => WalScanResult,
+): Promise<WalScanResult> {
   const from = parseLsn(request.from)
   // If `from` is the first position of a segment, start one segment earlier. Otherwise WAL that ends exactly there is indistinguishable
   // from a missing segment.
   const begin = segmentStart(from - FIRST_PAGE_HEADER - 1n, segmentBytes)
-  const files = await assembleForward(request, begin, segmentBytes, join(request.workDir, 'wal'))
+  const files = await collectSegments(request, begin, segmentBytes, join(request.workDir, 'wal'))
   const missing = (position: bigint) =>
     `the WAL of timeline ${request.timeline} at ${formatLsn(position)} is neither in ${request.walDir} nor in the archive`
-  if (files.end === begin) return nothing(missing(begin))
-  if (files.beyondGap) return nothing(`${missing(files.end)}, although ${files.beyondGap} exists`)
+  if (files.end === begin) return unreadableResult(missing(begin))
+  if (files.beyondGap) return unreadableResult(`${missing(files.end)}, although ${files.beyondGap} exists`)
   const tally = createTally(request.from)
-  const reading = await read(request, files, begin, tally)
-  if (reading.nothingFound) return nothing(`pg_waldump found no record from ${formatLsn(begin)} on: ${reading.message}`)
+  const reading = await runWaldump(request, files, begin, tally)
+  if (reading.nothingFound) return unreadableResult(`pg_waldump found no record from ${formatLsn(begin)} on: ${reading.message}`)
   const stoppedAt = reading.stoppedAt
-  if (stoppedAt !== undefined && stoppedAt < files.end - 2n * BigInt(segmentBytes)) return nothing(`the WAL is damaged: ${reading.message}`)
-  const back = tally.coversAll() ? { changes: tally.changes, complete: true } : await lookBack(request, tally, files, segmentBytes)
+  if (stoppedAt !== undefined && stoppedAt < files.end - 2n * BigInt(segmentBytes))
+    return unreadableResult(`the WAL is damaged: ${reading.message}`)
+  const back = tally.coversAll() ? { changes: tally.changes, complete: true } : await scanEarlierWal(request, tally, files, segmentBytes)
   const last = formatLsn(stoppedAt ?? files.end)
   return { commits: tally.commits, changesByTable: back.changes, end: parseLsn(last) < from ? request.from : last, complete: back.complete }
 }
 
 /** Rescans from ever earlier segments, to find the changes of committed transactions that began before the scanned range. */
-async function lookBack(
-  request: WalkRequest,
-  forward: Tally,
-  files: Assembled,
+async function scanEarlierWal(
+  request: WalScanRequest,
+  forward: CommitTally,
+  files: CollectedSegments,
   segmentBytes: number,
-): Promise<{ changes: Map<string, Changes>; complete: boolean }> {
+): Promise<{ changes: Map<string, RowChangeCounts>; complete: boolean }> {
   let first = files.begin
   let found = forward
   for (let reach = 1; ; reach *= 4) {
     const oldest = await linkBackwards(request, first, reach, segmentBytes, files.folder)
-    if (oldest === first) return { changes: found.changes, complete: await beganAt(request, first, segmentBytes) }
+    if (oldest === first) return { changes: found.changes, complete: await isTimelineStart(request, first, segmentBytes) }
     first = oldest
     const tally = createTally(request.from)
-    await read(request, files, first, tally)
+    await runWaldump(request, files, first, tally)
     found = tally
     if (found.coversAll()) return { changes: found.changes, complete: true }
   }
 }
 
-async function linkBackwards(source: WalSource, first: bigint, reach: number, segmentBytes: number, folder: string): Promise<bigint> {
+async function linkBackwards(
+  source: WalSegmentSource,
+  first: bigint,
+  reach: number,
+  segmentBytes: number,
+  folder: string,
+): Promise<bigint> {
   let oldest = first
   for (let step = 0; step < reach; step++) {
     const before = oldest - BigInt(segmentBytes)
@@ -116,10 +134,10 @@ async function linkBackwards(source: WalSource, first: bigint, reach: number, se
 }
 
 /** Returns true if the timeline began in or after the segment at `position`, so that it has no earlier transactions. */
-async function beganAt({ walDir, timeline }: WalkRequest, position: bigint, segmentBytes: number): Promise<boolean> {
+async function isTimelineStart({ walDir, timeline }: WalScanRequest, position: bigint, segmentBytes: number): Promise<boolean> {
   if (timeline === 1) return position <= BigInt(segmentBytes)
-  const history = await readFile(join(walDir, historyName(timeline)), 'utf8').catch(ifMissing(''))
-  const start = forkPoint(history, timeline - 1)
+  const history = await readFile(join(walDir, historyFileName(timeline)), 'utf8').catch(ifMissing(''))
+  const start = findBranchLsn(history, timeline - 1)
   return start !== undefined && parseLsn(start) >= position
 }
 
@@ -127,11 +145,16 @@ async function beganAt({ walDir, timeline }: WalkRequest, position: bigint, segm
  * Runs pg_waldump and feeds its lines to `tally`. pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. A
  * shell wrapper therefore reports the exit code on stdout and writes stderr to a file.
  */
-async function read(request: WalkRequest, { folder, end }: Assembled, start: bigint, tally: Tally): Promise<Reading> {
+async function runWaldump(
+  request: WalScanRequest,
+  { folder, end }: CollectedSegments,
+  start: bigint,
+  tally: CommitTally,
+): Promise<WaldumpOutcome> {
   const messages = join(request.workDir, 'messages')
-  const chain = startChain([await waldump(request, folder, { start, end }, messages)], { signal: request.signal })
+  const chain = startChain([await buildWaldumpCommand(request, folder, { start, end }, messages)], { signal: request.signal })
   let ended = ''
-  for await (const lines of linesOf(chain.stdout)) {
+  for await (const lines of readLineBatches(chain.stdout)) {
     for (const line of lines) {
       if (line.startsWith('exit ')) ended = line
       else tally.add(line)
@@ -149,21 +172,26 @@ async function read(request: WalkRequest, { folder, end }: Assembled, start: big
   }
 }
 
-const KEEP_MESSAGES = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
+const CAPTURE_EXIT_SCRIPT = 'messages=$1; shift; "$@" 2>"$messages"; echo "exit $?"'
 
-async function waldump(request: WalkRequest, folder: string, range: { start: bigint; end: bigint }, messages: string): Promise<Command> {
+async function buildWaldumpCommand(
+  request: WalScanRequest,
+  folder: string,
+  range: { start: bigint; end: bigint },
+  messages: string,
+): Promise<Command> {
   const program = join(request.binDir, 'pg_waldump')
   // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
   const part = ['-p', folder, '-t', String(request.timeline), '-s', formatLsn(range.start), '-e', formatLsn(range.end)]
   return {
     program: 'sh',
-    args: ['-c', KEEP_MESSAGES, 'sh', messages, program, ...part, ...(await managersFor(program))],
+    args: ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...part, ...(await resourceManagerFilters(program))],
     env: { TZ: 'UTC', LC_ALL: 'C' },
   }
 }
 
 /** Yields lines in batches, because awaiting each line would cost more than parsing it. */
-async function* linesOf(stream: Readable): AsyncGenerator<string[]> {
+async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
   stream.setEncoding('utf8')
   let rest = ''
   for await (const chunk of stream) {
@@ -178,7 +206,7 @@ async function* linesOf(stream: Readable): AsyncGenerator<string[]> {
  * Returns the resource manager filters. Before version 15, pg_waldump accepts only one filter and silently ignores the others, so none is
  * used.
  */
-async function managersFor(program: string): Promise<string[]> {
-  if (majorOf(await versionOf(program)) < 15) return []
+async function resourceManagerFilters(program: string): Promise<string[]> {
+  if (parseMajorVersion(await readProgramVersion(program)) < 15) return []
   return ['Heap', 'Heap2', 'Transaction', 'Standby'].flatMap((name) => ['-r', name])
 }

@@ -2,13 +2,13 @@
 import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { closeSession, connect as openSession } from '../../drivers/postgres-common/connect.ts'
-import { connectionOf, type Site } from './site.ts'
+import { siteConnectionString, type Site } from './site.ts'
 
 /**
  * Two connections that are opened before a stop and must be dead afterwards: an authenticated session, and a socket that has not sent its
  * startup packet. The socket could still log in under the old access rules if only those rules were changed.
  */
-export interface Witnesses {
+export interface ConnectionProbes {
   session: 'open' | 'none'
   socket: 'open' | 'none'
   /** IDs of the prepared transactions, or undefined if the server could not be queried. */
@@ -18,24 +18,24 @@ export interface Witnesses {
   close(): void
 }
 
-const OPEN_MS = 2_000
+const CONNECT_TIMEOUT_MS = 2_000
 /** A protocol 3.0 startup packet for the user `postgres`. A live server answers it. */
-const STARTUP = Buffer.from('\0\0\0\x17\0\x03\0\0user\0postgres\0\0', 'latin1')
+const STARTUP_PACKET = Buffer.from('\0\0\0\x17\0\x03\0\0user\0postgres\0\0', 'latin1')
 /** Matches an error or notice with SQLSTATE 57P01 (admin shutdown) or 57P02 (crash shutdown). A rejected login has another code. */
-const LAST_WORDS = /^[EN].{4}.*\0C57P0[12]\0/s
+const SHUTDOWN_MESSAGE = /^[EN].{4}.*\0C57P0[12]\0/s
 
 /** Opens the probe connections. Never throws: if the site does not answer, the fence relies on its other checks. */
-export async function openWitnesses(site: Site): Promise<Witnesses> {
+export async function openConnectionProbes(site: Site): Promise<ConnectionProbes> {
   const [socket, session] = await Promise.all([
     openSocket(site),
-    openSession(connectionOf(site), { applicationName: 'holdfast-fence', timeoutMs: OPEN_MS }).catch(() => undefined),
+    openSession(siteConnectionString(site), { applicationName: 'holdfast-fence', timeoutMs: CONNECT_TIMEOUT_MS }).catch(() => undefined),
   ])
   const prepared = await Promise.race([
     session?.query<{ gid: string }>('select gid from pg_prepared_xacts order by prepared').then(
       ({ rows }) => rows.map(({ gid }) => gid),
       () => undefined,
     ),
-    delay(OPEN_MS, undefined, { ref: false }),
+    delay(CONNECT_TIMEOUT_MS, undefined, { ref: false }),
   ])
   return {
     session: session ? 'open' : 'none',
@@ -44,7 +44,7 @@ export async function openWitnesses(site: Site): Promise<Witnesses> {
     async survivors(timeoutMs) {
       const [loggedIn, silent] = await Promise.all([
         session
-          ? livesOn(
+          ? isAlive(
               session.query('select 1').then(
                 () => true,
                 () => false,
@@ -52,7 +52,7 @@ export async function openWitnesses(site: Site): Promise<Witnesses> {
               timeoutMs,
             )
           : false,
-        socket ? livesOn(answers(socket), timeoutMs) : false,
+        socket ? isAlive(respondsToStartup(socket), timeoutMs) : false,
       ])
       return [...(loggedIn ? ['the session opened before'] : []), ...(silent ? ['the socket opened before'] : [])]
     },
@@ -69,7 +69,7 @@ function openSocket(site: Site): Promise<Socket | undefined> {
     const timer = setTimeout(() => {
       socket.destroy()
       resolve(undefined)
-    }, OPEN_MS)
+    }, CONNECT_TIMEOUT_MS)
     socket.once('connect', () => {
       clearTimeout(timer)
       resolve(socket)
@@ -85,18 +85,18 @@ function openSocket(site: Site): Promise<Socket | undefined> {
  * Sends a startup packet, and resolves to true on a reply or false when the connection closes. A shutdown message does not count as a
  * reply. A backend sends it when its postmaster dies, and it may still be unread.
  */
-function answers(socket: Socket): Promise<boolean> {
+function respondsToStartup(socket: Socket): Promise<boolean> {
   if (socket.destroyed || socket.readableEnded) return Promise.resolve(false)
   return new Promise((resolve) => {
-    socket.once('data', (message: Buffer) => LAST_WORDS.test(message.toString('latin1')) || resolve(true))
+    socket.once('data', (message: Buffer) => SHUTDOWN_MESSAGE.test(message.toString('latin1')) || resolve(true))
     socket.once('close', () => resolve(false))
-    socket.write(STARTUP)
+    socket.write(STARTUP_PACKET)
   })
 }
 
 /** A connection that neither answers nor closes counts as alive, because its server may only be suspended. */
-async function livesOn(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
-  return (await within(answer, timeoutMs)) ?? true
+async function isAlive(answer: Promise<boolean>, timeoutMs: number): Promise<boolean> {
+  return (await awaitWithTimeout(answer, timeoutMs)) ?? true
 }
 
 /**
@@ -107,7 +107,7 @@ export async function isListening(site: Site): Promise<boolean> {
   const socket = await openSocket(site)
   if (!socket) return false
   try {
-    return await livesOn(answers(socket), OPEN_MS)
+    return await isAlive(respondsToStartup(socket), CONNECT_TIMEOUT_MS)
   } finally {
     socket.destroy()
   }
@@ -121,7 +121,7 @@ const SLICE_MS = 100
  * Waits in short intervals, because Node.js runs due timers before pending I/O. After a stall of this process, such as a suspended machine,
  * a single timer would fire before an available answer is read.
  */
-async function within<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
+async function awaitWithTimeout<T>(answer: Promise<T>, timeoutMs: number): Promise<T | undefined> {
   for (let left = timeoutMs; left > 0; left -= SLICE_MS) {
     const found = await Promise.race([answer.then((value) => ({ value })), delay(SLICE_MS, undefined, { ref: false })])
     if (found) return found.value
@@ -130,14 +130,14 @@ async function within<T>(answer: Promise<T>, timeoutMs: number): Promise<T | und
 }
 
 /** Opens a TCP connection and returns `open`, `refused`, `no answer` or an error code. Only `refused` shows that nothing is listening. */
-export async function knock(site: Site, timeoutMs = 3_000): Promise<'refused' | 'open' | string> {
+export async function probePort(site: Site, timeoutMs = 3_000): Promise<'refused' | 'open' | string> {
   const socket = connect({ host: site.address, port: site.port })
   const answer = new Promise<string>((resolve) => {
     socket.once('connect', () => resolve('open'))
     socket.once('error', ({ code }: NodeJS.ErrnoException) => resolve(code === 'ECONNREFUSED' ? 'refused' : (code ?? 'error')))
   })
   try {
-    return (await within(answer, timeoutMs)) ?? 'no answer'
+    return (await awaitWithTimeout(answer, timeoutMs)) ?? 'no answer'
   } finally {
     socket.destroy()
   }

@@ -19,14 +19,14 @@ export interface CommandFenceReport {
   seconds: number
 }
 
-const ANY_CODE = Array.from({ length: 256 }, (_, code) => code)
+const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
 
 /**
  * Runs `isolate` unless `readBack` shows that the host is already isolated, and then polls `readBack`.
  *
  * @throws FENCE_UNPROVEN if `readBack` does not exit with 0 within `timeoutMs` (default: 60 s).
  */
-export async function commandFence(options: CommandFence): Promise<CommandFenceReport> {
+export async function fenceByCommand(options: CommandFence): Promise<CommandFenceReport> {
   const begun = performance.now()
   const timeoutMs = options.timeoutMs ?? 60_000
   const report = (isolated: 'already' | 'now', { stdout }: RunResult): CommandFenceReport => ({
@@ -70,7 +70,7 @@ export async function releaseCommandFence({ release, signal }: CommandFence): Pr
 }
 
 function readBack({ readBack: command, signal }: CommandFence): Promise<RunResult> {
-  return run(commandOf(command), { signal, timeoutMs: 30_000, accept: ANY_CODE })
+  return run(commandOf(command), { signal, timeoutMs: 30_000, accept: ALL_EXIT_CODES })
 }
 
 function commandOf([program, ...args]: string[]): { program: string; args: string[] } {

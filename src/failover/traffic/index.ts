@@ -1,9 +1,9 @@
 /** Selects the DNS provider of a failover group. */
 import type { TrafficConfig } from '../../config/schema.ts'
-import type { Traffic } from './traffic.ts'
+import type { DnsProvider } from './traffic.ts'
 
 /** Loads and creates the RFC 2136 or Route 53 provider for a group's `traffic` configuration. */
-export async function createTraffic(config: TrafficConfig): Promise<Traffic> {
+export async function createDnsProvider(config: TrafficConfig): Promise<DnsProvider> {
   if (config.type === 'rfc2136') {
     const { createRfc2136 } = await import('./rfc2136.ts')
     return createRfc2136(config)
@@ -13,4 +13,4 @@ export async function createTraffic(config: TrafficConfig): Promise<Traffic> {
   return createRoute53(config)
 }
 
-export type { Confirmation, Destination, RecordSet, RecordState, Traffic, TrafficReport } from './traffic.ts'
+export type { DnsConfirmation, DnsDestination, DnsRecordSet, DnsRecordState, DnsProvider, DnsChangeReport } from './traffic.ts'

@@ -2,8 +2,8 @@ import type { Change, ResourceRecordSet } from '@aws-sdk/client-route-53'
 import { isIP } from 'node:net'
 import type { Route53Config } from '../../config/schema.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { absolute, plainName, recordFor } from './names.ts'
-import type { Destination, RecordSet, RecordState } from './traffic.ts'
+import { toAbsoluteName, normalizeDnsName, recordForAddress } from './names.ts'
+import type { DnsDestination, DnsRecordSet, DnsRecordState } from './traffic.ts'
 
 export type AddressSet = ResourceRecordSet & { Name: string; Type: 'A' | 'AAAA' | 'CNAME' }
 
@@ -13,34 +13,34 @@ export function isAddressSet(set: ResourceRecordSet): set is AddressSet {
 
 /** Decodes the octal escapes that Route 53 uses for `*` and other special characters in names. */
 export function unescapeName(name: string): string {
-  return plainName(name.replace(/\\(\d{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8))))
+  return normalizeDnsName(name.replace(/\\(\d{3})/g, (_, code: string) => String.fromCharCode(Number.parseInt(code, 8))))
 }
 
-export function toState(record: string, sets: AddressSet[]): RecordState {
+export function toRecordState(record: string, sets: AddressSet[]): DnsRecordState {
   return { record, sets: sets.map(toRecordSet) }
 }
 
 /** Returns the original Route 53 record sets that a state was built from. */
-export function exactSets({ sets }: RecordState): AddressSet[] {
+export function toRoute53Sets({ sets }: DnsRecordState): AddressSet[] {
   return sets.map(({ exact }) => exact as unknown as AddressSet)
 }
 
-function toRecordSet(set: AddressSet): RecordSet {
+function toRecordSet(set: AddressSet): DnsRecordSet {
   const alias = set.AliasTarget
   const values = alias
-    ? [`alias ${plainName(alias.DNSName ?? '')}`]
-    : (set.ResourceRecords ?? []).map(({ Value = '' }) => (set.Type === 'CNAME' ? absolute(Value) : Value))
+    ? [`alias ${normalizeDnsName(alias.DNSName ?? '')}`]
+    : (set.ResourceRecords ?? []).map(({ Value = '' }) => (set.Type === 'CNAME' ? toAbsoluteName(Value) : Value))
   const exact = JSON.parse(JSON.stringify(set)) as Record<string, unknown>
   return { type: set.Type, ...(set.TTL === undefined ? {} : { ttl: Number(set.TTL) }), values: values.sort(), exact }
 }
 
 /** Returns true if both lists are equivalent, regardless of order and the spelling of names. */
-export function sameSets(a: AddressSet[], b: AddressSet[]): boolean {
-  const text = (sets: AddressSet[]) => JSON.stringify(sets.map(canonical).sort())
+export function areSetsEqual(a: AddressSet[], b: AddressSet[]): boolean {
+  const text = (sets: AddressSet[]) => JSON.stringify(sets.map(canonicalizeSet).sort())
   return text(a) === text(b)
 }
 
-function canonical(set: AddressSet): string {
+function canonicalizeSet(set: AddressSet): string {
   const { Name, ResourceRecords = [], AliasTarget, ...rest } = set
   const { values } = toRecordSet(set)
   const alias = AliasTarget && [AliasTarget.HostedZoneId, AliasTarget.EvaluateTargetHealth ?? false]
@@ -54,10 +54,10 @@ function canonical(set: AddressSet): string {
  * Builds the record sets that point the name to a site. Preserves routing attributes such as the identifier, weight, failover role and
  * health check. An existing IPv6 alias moves together with the IPv4 alias.
  */
-export function wantedSets(config: Route53Config, to: Destination, previous: AddressSet[]): AddressSet[] {
+export function buildTargetSets(config: Route53Config, to: DnsDestination, previous: AddressSet[]): AddressSet[] {
   const value = config.values?.[to.site] ?? to.address
-  const routing = routingOf(config, previous[0])
-  const Name = absolute(config.record)
+  const routing = getRoutingAttributes(config, previous[0])
+  const Name = toAbsoluteName(config.record)
   if (config.recordType === 'ALIAS') {
     const zone = typeof config.aliasZone === 'string' ? config.aliasZone : config.aliasZone?.[to.site]
     if (!zone)
@@ -68,13 +68,13 @@ export function wantedSets(config: Route53Config, to: Destination, previous: Add
       )
     const AliasTarget = {
       HostedZoneId: zone,
-      DNSName: absolute(value),
+      DNSName: toAbsoluteName(value),
       EvaluateTargetHealth: previous.find((set) => set.AliasTarget)?.AliasTarget?.EvaluateTargetHealth ?? false,
     }
     const types = previous.some((set) => set.Type === 'AAAA' && set.AliasTarget) ? (['A', 'AAAA'] as const) : (['A'] as const)
     return types.map((Type) => ({ Name, Type, ...routing, AliasTarget }))
   }
-  const found = recordFor(value)
+  const found = recordForAddress(value)
   if (config.recordType === 'A' ? !isIP(value) : isIP(value)) {
     const right =
       config.recordType === 'A' ? 'an IP address; for a host name set recordType: CNAME' : 'a host name; for an address set recordType: A'
@@ -87,7 +87,7 @@ export function wantedSets(config: Route53Config, to: Destination, previous: Add
 
 type Routing = Omit<AddressSet, 'Name' | 'Type' | 'TTL' | 'ResourceRecords' | 'AliasTarget'>
 
-function routingOf({ record, setIdentifier, weight }: Route53Config, previous: AddressSet | undefined): Routing {
+function getRoutingAttributes({ record, setIdentifier, weight }: Route53Config, previous: AddressSet | undefined): Routing {
   const {
     Name: _name,
     Type: _type,
@@ -107,7 +107,7 @@ function routingOf({ record, setIdentifier, weight }: Route53Config, previous: A
 /**
  * Builds the changes for one atomic batch. A set of the same type is updated with UPSERT, and a change of type is a DELETE and a CREATE.
  */
-export function changeBatch(from: AddressSet[], to: AddressSet[]): Change[] {
+export function buildChangeBatch(from: AddressSet[], to: AddressSet[]): Change[] {
   const matches = (a: AddressSet) => (b: AddressSet) => a.Type === b.Type && a.SetIdentifier === b.SetIdentifier
   const gone = from.filter((set) => !to.some(matches(set)))
   return [

@@ -6,65 +6,65 @@
 import type { Rfc2136Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { authoritativeServers, confirmOn } from './authoritative.ts'
-import { addressSets, typesBesideCname } from './dig.ts'
-import { plainName, recordFor } from './names.ts'
-import { replace, tryKey, type UpdateServer } from './nsupdate.ts'
+import { listAuthoritativeServers, confirmOnNameServers } from './authoritative.ts'
+import { queryAddressSets, queryCnameConflicts } from './dig.ts'
+import { normalizeDnsName, recordForAddress } from './names.ts'
+import { compareAndSetRecords, testUpdateKey, type UpdateServer } from './nsupdate.ts'
 import {
-  conflict,
-  describeState,
-  type Destination,
-  finding,
+  recordConflictError,
+  describeRecordState,
+  type DnsDestination,
+  runPrecheck,
   oldAnswersUntil,
-  type RecordState,
-  sameState,
+  type DnsRecordState,
+  isSameRecordState,
   secondsSince,
-  type Traffic,
-  type TrafficReport,
+  type DnsProvider,
+  type DnsChangeReport,
 } from './traffic.ts'
 
-const CONFIRM_MS = 30_000
+const CONFIRM_TIMEOUT_MS = 30_000
 
-interface Change {
-  wanted: RecordState
-  expected?: RecordState | undefined
+interface RecordChangeRequest {
+  wanted: DnsRecordState
+  expected?: DnsRecordState | undefined
   signal: AbortSignal
   timeoutMs?: number | undefined
 }
 
-export function createRfc2136(config: Rfc2136Config): Traffic {
-  const record = plainName(config.record)
+export function createRfc2136(config: Rfc2136Config): DnsProvider {
+  const record = normalizeDnsName(config.record)
   const name = `rfc2136 ${record} on ${config.server}`
-  const wantedFor = ({ address }: Destination): RecordState => {
-    const { type, value } = recordFor(address)
+  const wantedFor = ({ address }: DnsDestination): DnsRecordState => {
+    const { type, value } = recordForAddress(address)
     return { record, sets: [{ type, ttl: config.ttl, values: [value] }] }
   }
-  const current: Traffic['current'] = async ({ signal }) => ({ record, sets: await addressSets(config.server, record, signal) })
+  const current: DnsProvider['current'] = async ({ signal }) => ({ record, sets: await queryAddressSets(config.server, record, signal) })
   const confirm = async (
-    wanted: RecordState,
-    { signal, timeoutMs = CONFIRM_MS }: { signal: AbortSignal; timeoutMs?: number | undefined },
+    wanted: DnsRecordState,
+    { signal, timeoutMs = CONFIRM_TIMEOUT_MS }: { signal: AbortSignal; timeoutMs?: number | undefined },
   ) => {
     const servers = config.servers
       ? [...new Set([config.server, ...config.servers])]
-      : await authoritativeServers(config.server, config.zone, signal)
-    return confirmOn(servers, wanted, { signal, timeoutMs, required: [config.server] })
+      : await listAuthoritativeServers(config.server, config.zone, signal)
+    return confirmOnNameServers(servers, wanted, { signal, timeoutMs, required: [config.server] })
   }
-  const change = async (asked: Change): Promise<TrafficReport> => {
+  const change = async (request: RecordChangeRequest): Promise<DnsChangeReport> => {
     const startedAt = performance.now()
-    const found = await current(asked)
-    const changed = sameState(found, asked.wanted) ? false : await apply(config, name, found, asked)
-    const previous = asked.expected ?? found
-    const confirmation = await confirm(asked.wanted, asked)
-    const old = oldAnswersUntil(previous, !sameState(previous, asked.wanted))
-    return { changed, previous, now: asked.wanted, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: old }
+    const found = await current(request)
+    const changed = isSameRecordState(found, request.wanted) ? false : await applyChange(config, name, found, request)
+    const previous = request.expected ?? found
+    const confirmation = await confirm(request.wanted, request)
+    const old = oldAnswersUntil(previous, !isSameRecordState(previous, request.wanted))
+    return { changed, previous, now: request.wanted, ...confirmation, seconds: secondsSince(startedAt), oldAnswersUntil: old }
   }
   return {
     name,
     current,
     precheck: async ({ signal }) => [
-      await finding('record is served', async () => `${record} is ${describeState(await current({ signal }))}`),
-      await finding('update is allowed', async () => {
-        await tryKey(await updateServer(config), signal)
+      await runPrecheck('record is served', async () => `${record} is ${describeRecordState(await current({ signal }))}`),
+      await runPrecheck('update is allowed', async () => {
+        await testUpdateKey(await resolveUpdateServer(config), signal)
         return `${config.server} accepts the key ${config.key.name}`
       }),
     ],
@@ -75,19 +75,24 @@ export function createRfc2136(config: Rfc2136Config): Traffic {
 }
 
 /** Applies the change. Returns true if this call made it, and false if another call had made the same change. */
-async function apply(config: Rfc2136Config, name: string, found: RecordState, { wanted, expected, signal }: Change): Promise<boolean> {
-  if (expected && !sameState(found, expected)) throw conflict(name, expected, found)
-  await roomForCname(config.server, wanted, signal)
-  const server = await updateServer(config)
-  const outcome = await replace(server, found, wanted.sets, signal)
-  const now: RecordState = { record: wanted.record, sets: await addressSets(config.server, wanted.record, signal) }
-  if (sameState(now, wanted)) return outcome === 'applied'
-  if (outcome === 'lost' || now.sets.length > 0) throw conflict(name, outcome === 'lost' ? found : wanted, now)
+async function applyChange(
+  config: Rfc2136Config,
+  name: string,
+  found: DnsRecordState,
+  { wanted, expected, signal }: RecordChangeRequest,
+): Promise<boolean> {
+  if (expected && !isSameRecordState(found, expected)) throw recordConflictError(name, expected, found)
+  await requireNoCnameConflict(config.server, wanted, signal)
+  const server = await resolveUpdateServer(config)
+  const outcome = await compareAndSetRecords(server, found, wanted.sets, signal)
+  const now: DnsRecordState = { record: wanted.record, sets: await queryAddressSets(config.server, wanted.record, signal) }
+  if (isSameRecordState(now, wanted)) return outcome === 'applied'
+  if (outcome === 'lost' || now.sets.length > 0) throw recordConflictError(name, outcome === 'lost' ? found : wanted, now)
   // A server silently drops a CNAME if the name has other records. Restore the old records, so that the name keeps an address.
-  await replace(server, now, found.sets, signal)
+  await compareAndSetRecords(server, now, found.sets, signal)
   throw new HoldfastError(
     'SOURCE_UNFIT',
-    `Cannot change ${name}: the server accepted ${describeState(wanted)}, but then had ${describeState(now)}; the old record was put back`,
+    `Cannot change ${name}: the server accepted ${describeRecordState(wanted)}, but then had ${describeRecordState(now)}; the old record was put back`,
     {
       object: wanted.record,
       next: 'remove other records of this name: a CNAME must be the only one',
@@ -95,9 +100,9 @@ async function apply(config: Rfc2136Config, name: string, found: RecordState, { 
   )
 }
 
-async function roomForCname(server: string, { record, sets }: RecordState, signal: AbortSignal): Promise<void> {
+async function requireNoCnameConflict(server: string, { record, sets }: DnsRecordState, signal: AbortSignal): Promise<void> {
   if (!sets.some(({ type }) => type === 'CNAME')) return
-  const others = await typesBesideCname(server, record, signal)
+  const others = await queryCnameConflicts(server, record, signal)
   if (others.length === 0) return
   throw new HoldfastError('SOURCE_UNFIT', `Cannot make ${record} a CNAME: it also has ${others.join(', ')} records; nothing was changed`, {
     object: record,
@@ -105,6 +110,6 @@ async function roomForCname(server: string, { record, sets }: RecordState, signa
   })
 }
 
-async function updateServer({ server, zone, key }: Rfc2136Config): Promise<UpdateServer> {
+async function resolveUpdateServer({ server, zone, key }: Rfc2136Config): Promise<UpdateServer> {
   return { server, zone, key: { ...key, secret: await resolveSecret(key.secret) } }
 }

@@ -10,7 +10,7 @@ import type { Route53Config } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import { absolute, formatServer, plainName } from './names.ts'
+import { toAbsoluteName, formatNameServer, normalizeDnsName } from './names.ts'
 import { type AddressSet, isAddressSet, unescapeName } from './record-sets.ts'
 
 const POLL_MS = 1_000
@@ -26,10 +26,10 @@ export interface Route53Api {
   publicServers(signal: AbortSignal): Promise<string[]>
 }
 
-export function route53Api(config: Route53Config): Route53Api {
-  const call = <T>(send: (client: Route53Client) => Promise<T>) => withClient(config, send)
+export function createRoute53Api(config: Route53Config): Route53Api {
+  const call = <T>(send: (client: Route53Client) => Promise<T>) => withRoute53Client(config, send)
   return {
-    list: (signal) => call((client) => list(client, config, signal)),
+    list: (signal) => call((client) => listAddressSets(client, config, signal)),
     change: (Changes, signal) =>
       call(async (client) => {
         const reply = await client.send(new ChangeResourceRecordSetsCommand({ HostedZoneId: config.zone, ChangeBatch: { Changes } }), {
@@ -41,13 +41,15 @@ export function route53Api(config: Route53Config): Route53Api {
     publicServers: (signal) =>
       call(async (client) => {
         const { HostedZone, DelegationSet } = await client.send(new GetHostedZoneCommand({ Id: config.zone }), { abortSignal: signal })
-        return HostedZone?.Config?.PrivateZone ? [] : (DelegationSet?.NameServers ?? []).map((name) => formatServer(plainName(name), 53))
+        return HostedZone?.Config?.PrivateZone
+          ? []
+          : (DelegationSet?.NameServers ?? []).map((name) => formatNameServer(normalizeDnsName(name), 53))
       }),
   }
 }
 
 /** Creates a new client for each call, because the credentials may be rotated between calls. */
-async function withClient<T>(config: Route53Config, send: (client: Route53Client) => Promise<T>): Promise<T> {
+async function withRoute53Client<T>(config: Route53Config, send: (client: Route53Client) => Promise<T>): Promise<T> {
   const { accessKeyId, secretAccessKey, region, endpoint } = config
   const credentials =
     accessKeyId && secretAccessKey
@@ -63,21 +65,25 @@ async function withClient<T>(config: Route53Config, send: (client: Route53Client
   try {
     return await send(client)
   } catch (error) {
-    throw translated(error, config)
+    throw translateRoute53Error(error, config)
   } finally {
     client.destroy()
   }
 }
 
-async function list(client: Route53Client, { zone, record, setIdentifier }: Route53Config, signal: AbortSignal): Promise<AddressSet[]> {
+async function listAddressSets(
+  client: Route53Client,
+  { zone, record, setIdentifier }: Route53Config,
+  signal: AbortSignal,
+): Promise<AddressSet[]> {
   const found: AddressSet[] = []
   let from: { StartRecordName?: string; StartRecordType?: AddressSet['Type']; StartRecordIdentifier?: string } = {
-    StartRecordName: absolute(record),
+    StartRecordName: toAbsoluteName(record),
   }
   for (;;) {
     const page = await client.send(new ListResourceRecordSetsCommand({ HostedZoneId: zone, ...from }), { abortSignal: signal })
     const sets = page.ResourceRecordSets ?? []
-    const own = sets.filter((set) => unescapeName(set.Name ?? '') === plainName(record))
+    const own = sets.filter((set) => unescapeName(set.Name ?? '') === normalizeDnsName(record))
     found.push(...own.filter(isAddressSet))
     // Results are sorted by name, so stop at the first other name.
     if (own.length < sets.length || !page.IsTruncated) break
@@ -87,8 +93,8 @@ async function list(client: Route53Client, { zone, record, setIdentifier }: Rout
       StartRecordIdentifier: page.NextRecordIdentifier,
     }
   }
-  const strange = found.find((set) => (set.SetIdentifier === undefined) !== (setIdentifier === undefined))
-  if (strange) {
+  const mismatched = found.find((set) => (set.SetIdentifier === undefined) !== (setIdentifier === undefined))
+  if (mismatched) {
     const what = setIdentifier
       ? `is a single record set, without an identifier "${setIdentifier}"`
       : `has several record sets (${found.map((set) => set.SetIdentifier).join(', ')})`
@@ -118,30 +124,30 @@ async function awaitInsync(
   }
 }
 
-const DENIED =
+const ACCESS_DENIED_ERRORS =
   /^(AccessDenied|AccessDeniedException|InvalidClientTokenId|UnrecognizedClientException|SignatureDoesNotMatch|ExpiredToken|ExpiredTokenException|InvalidSignatureException|CredentialsProviderError|NotAuthorized)/
 
-function translated(error: unknown, { record, zone }: Route53Config): HoldfastError {
+function translateRoute53Error(error: unknown, { record, zone }: Route53Config): HoldfastError {
   if (error instanceof HoldfastError) return error
   const name = error instanceof Error ? error.name : ''
-  const said = `${name}: ${messageOf(error)}`
+  const message = `${name}: ${messageOf(error)}`
   const options = { object: record, cause: error }
   if (name === 'AbortError') return new HoldfastError('CANCELLED', `the change of ${record} was cancelled`, options)
-  if (DENIED.test(name))
-    return new HoldfastError('TRAFFIC_DENIED', `Route 53 denies access to ${record} in zone ${zone} (${said})`, {
+  if (ACCESS_DENIED_ERRORS.test(name))
+    return new HoldfastError('TRAFFIC_DENIED', `Route 53 denies access to ${record} in zone ${zone} (${message})`, {
       ...options,
       next: 'allow route53:ListResourceRecordSets, ChangeResourceRecordSets, GetChange and GetHostedZone',
     })
   if (name === 'NoSuchHostedZone')
-    return new HoldfastError('CONFIG_INVALID', `there is no hosted zone ${zone} (${said})`, {
+    return new HoldfastError('CONFIG_INVALID', `there is no hosted zone ${zone} (${message})`, {
       ...options,
       next: 'aws route53 list-hosted-zones',
     })
   if (name === 'InvalidChangeBatch')
-    return new HoldfastError('TRAFFIC_CONFLICT', `Route 53 refuses the change of ${record}; nothing was changed (${said})`, options)
+    return new HoldfastError('TRAFFIC_CONFLICT', `Route 53 refuses the change of ${record}; nothing was changed (${message})`, options)
   if (name === 'InvalidInput' || name === 'InvalidDomainName')
-    return new HoldfastError('CONFIG_INVALID', `Route 53 rejects the change of ${record} (${said})`, options)
-  return new HoldfastError('TRAFFIC_UNCONFIRMED', `a call to Route 53 for ${record} failed (${said})`, {
+    return new HoldfastError('CONFIG_INVALID', `Route 53 rejects the change of ${record} (${message})`, options)
+  return new HoldfastError('TRAFFIC_UNCONFIRMED', `a call to Route 53 for ${record} failed (${message})`, {
     ...options,
     next: 'check that the worker can reach the Route 53 API',
   })

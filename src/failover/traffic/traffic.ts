@@ -4,10 +4,10 @@
  * Record states and reports are plain data without secrets, because they pass between activities and are stored in workflow histories.
  */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { Finding } from '../../drivers/driver.ts'
+import type { HealthCheckResult } from '../../drivers/driver.ts'
 
 /** The records of one type for a name. */
-export interface RecordSet {
+export interface DnsRecordSet {
   type: string
   /** TTL in seconds. Missing for a Route 53 alias. */
   ttl?: number
@@ -18,28 +18,28 @@ export interface RecordSet {
 }
 
 /** All A, AAAA and CNAME sets of a name. `sets` is empty if the name does not exist. */
-export interface RecordState {
+export interface DnsRecordState {
   record: string
-  sets: RecordSet[]
+  sets: DnsRecordSet[]
 }
 
-export interface Destination {
+export interface DnsDestination {
   site: string
   address: string
 }
 
-export interface Confirmation {
+export interface DnsConfirmation {
   /** Sources that confirmed the change: name servers as `address:port`, or a status of the provider such as `route53 INSYNC`. */
   confirmedBy: string[]
   /** Name servers that did not answer. They cannot direct clients to the old site. */
   silent: string[]
 }
 
-export interface TrafficReport extends Confirmation {
+export interface DnsChangeReport extends DnsConfirmation {
   /** False if the record already had the requested value. */
   changed: boolean
-  previous: RecordState
-  now: RecordState
+  previous: DnsRecordState
+  now: DnsRecordState
   seconds: number
   /**
    * Time (ISO 8601) until which resolvers may return the cached old answer. The failover continues meanwhile, because new answers work
@@ -48,10 +48,10 @@ export interface TrafficReport extends Confirmation {
   oldAnswersUntil: string
 }
 
-export interface MoveOptions {
+export interface DnsMoveOptions {
   signal: AbortSignal
   /** The expected state, as returned by `current` in an earlier step. Defaults to the record's present state. */
-  previous?: RecordState
+  previous?: DnsRecordState
   /** How long to wait for the authoritative servers. */
   timeoutMs?: number
 }
@@ -62,32 +62,32 @@ export interface MoveOptions {
  * Methods throw TRAFFIC_CONFLICT if the record has neither the expected nor the requested value, TRAFFIC_DENIED if access is refused, and
  * TRAFFIC_UNCONFIRMED if a retry may succeed.
  */
-export interface Traffic {
+export interface DnsProvider {
   /** For messages: `rfc2136 db.example.com on 10.0.0.53:53`. */
   readonly name: string
   /** Returns the present state of the record. Save it before `move`, so that `undo` is exact even if `move` is retried. */
-  current(options: { signal: AbortSignal }): Promise<RecordState>
+  current(options: { signal: AbortSignal }): Promise<DnsRecordState>
   /** Checks whether the record could be changed, without changing it. Failures are returned as results. */
-  precheck(options: { signal: AbortSignal }): Promise<Finding[]>
+  precheck(options: { signal: AbortSignal }): Promise<HealthCheckResult[]>
   /** Points the record to the site and waits for the authoritative servers. Other record types of the name stay unchanged. Idempotent. */
-  move(to: Destination, options: MoveOptions): Promise<TrafficReport>
+  move(to: DnsDestination, options: DnsMoveOptions): Promise<DnsChangeReport>
   /** Waits until the authoritative servers return the site's address. Read-only. */
-  confirm(to: Destination, options: { signal: AbortSignal; timeoutMs?: number }): Promise<Confirmation>
+  confirm(to: DnsDestination, options: { signal: AbortSignal; timeoutMs?: number }): Promise<DnsConfirmation>
   /**
    * Restores `previous` exactly, and deletes the record if `previous` is empty. With `expected`, only if the record still has that state.
    * Idempotent.
    */
-  undo(previous: RecordState, options: { signal: AbortSignal; expected?: RecordState; timeoutMs?: number }): Promise<TrafficReport>
+  undo(previous: DnsRecordState, options: { signal: AbortSignal; expected?: DnsRecordState; timeoutMs?: number }): Promise<DnsChangeReport>
 }
 
 /** Returns true if both states have the same types, TTLs and values. */
-export function sameState(a: RecordState, b: RecordState): boolean {
-  const text = ({ sets }: RecordState) => JSON.stringify(sets.map(({ type, ttl, values }) => [type, ttl ?? null, values]).sort())
+export function isSameRecordState(a: DnsRecordState, b: DnsRecordState): boolean {
+  const text = ({ sets }: DnsRecordState) => JSON.stringify(sets.map(({ type, ttl, values }) => [type, ttl ?? null, values]).sort())
   return text(a) === text(b)
 }
 
 /** Formats a state for messages, such as `A 10.0.0.1 (30 s)`. */
-export function describeState({ sets }: RecordState): string {
+export function describeRecordState({ sets }: DnsRecordState): string {
   if (sets.length === 0) return 'nothing'
   return sets.map(({ type, ttl, values }) => `${type} ${values.join(' ')}${ttl === undefined ? '' : ` (${ttl} s)`}`).join(', ')
 }
@@ -100,24 +100,24 @@ export function secondsSince(startedAt: number): number {
 /** An alias takes the TTL of its target, which Route 53 keeps at 60 s. */
 const ALIAS_TTL = 60
 
-export function oldAnswersUntil(previous: RecordState, changed: boolean): string {
+export function oldAnswersUntil(previous: DnsRecordState, changed: boolean): string {
   const ttls = changed ? previous.sets.map(({ ttl }) => ttl ?? ALIAS_TTL) : []
   return new Date(Date.now() + Math.max(0, ...ttls) * 1000).toISOString()
 }
 
 /** Builds the error for a record that has neither the expected nor the requested value. */
-export function conflict(name: string, expected: RecordState, found: RecordState): HoldfastError {
+export function recordConflictError(name: string, expected: DnsRecordState, found: DnsRecordState): HoldfastError {
   return new HoldfastError(
     'TRAFFIC_CONFLICT',
-    `Cannot change ${name}: it should be ${describeState(expected)}, but is ${describeState(found)}; nothing was changed`,
+    `Cannot change ${name}: it should be ${describeRecordState(expected)}, but is ${describeRecordState(found)}; nothing was changed`,
     { object: expected.record, details: { expected, found } },
   )
 }
 
 /** Runs one precheck and turns its result or error into a `Finding`. Only a cancellation is rethrown. */
-export async function finding(name: string, look: () => Promise<string>): Promise<Finding> {
+export async function runPrecheck(name: string, probe: () => Promise<string>): Promise<HealthCheckResult> {
   try {
-    return { name, ok: true, detail: await look() }
+    return { name, ok: true, detail: await probe() }
   } catch (error) {
     if (!(error instanceof HoldfastError)) return { name, ok: false, detail: messageOf(error) }
     if (error.code === 'CANCELLED') throw error

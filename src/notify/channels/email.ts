@@ -2,12 +2,12 @@
 import { createTransport } from 'nodemailer'
 import type { EmailConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../config/secrets.ts'
-import type { Message } from '../../contract/notify.ts'
+import type { NotificationMessage } from '../../contract/notify.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { bodyOf, subjectOf } from '../text.ts'
+import { formatBody, formatSubject } from '../text.ts'
 
 const TIMEOUT_MS = 10_000
-const SUBMISSION = 587
+const SUBMISSION_PORT = 587
 /** The port for implicit TLS. All other ports use STARTTLS. */
 const TLS_PORT = 465
 
@@ -17,9 +17,9 @@ const TLS_PORT = 465
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
-export async function sendEmail(channel: EmailConfig, message: Message): Promise<string | undefined> {
+export async function sendEmail(channel: EmailConfig, message: NotificationMessage): Promise<string | undefined> {
   const { server, user, password, tls, from, to } = channel
-  const [host = '', port = SUBMISSION] = server.split(':')
+  const [host = '', port = SUBMISSION_PORT] = server.split(':')
   const transport = createTransport({
     host,
     port: Number(port),
@@ -37,14 +37,14 @@ export async function sendEmail(channel: EmailConfig, message: Message): Promise
     const { rejected } = await transport.sendMail({
       from,
       to,
-      ...threadOf(from, message),
-      text: bodyOf(message),
+      ...getThreadHeaders(from, message),
+      text: formatBody(message),
       // Suppresses automatic replies such as out-of-office notices.
       headers: { 'Auto-Submitted': 'auto-generated' },
     })
     return rejected.length === 0 ? undefined : `${server} does not take mail for ${rejected.join(', ')}`
   } catch (error) {
-    throw failureOf(error, server)
+    throw toSmtpError(error, server)
   } finally {
     transport.close()
   }
@@ -54,16 +54,16 @@ export async function sendEmail(channel: EmailConfig, message: Message): Promise
  * Message IDs are deterministic, so that a mailbox shows a retried message once. Later messages reference the first, so that mail clients
  * thread them.
  */
-function threadOf(from: string, message: Message) {
+function getThreadHeaders(from: string, message: NotificationMessage) {
   const domain = /@([\w.-]+)/.exec(from)?.[1] ?? 'holdfast'
   const first = `<${message.key}@${domain}>`
-  const subject = subjectOf(message)
+  const subject = formatSubject(message)
   if (message.first) return { subject, messageId: first }
   const part = Buffer.from(message.state).toString('hex').slice(0, 40)
   return { subject: `Re: ${subject}`, messageId: `<${message.key}.${part}@${domain}>`, inReplyTo: first, references: first }
 }
 
-function failureOf(error: unknown, server: string): HoldfastError {
+function toSmtpError(error: unknown, server: string): HoldfastError {
   const { responseCode = 0, code } = error as { responseCode?: number; code?: string }
   // SMTP codes from 500, authentication errors and TLS errors are permanent.
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'

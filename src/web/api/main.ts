@@ -4,13 +4,13 @@ import swaggerUi from '@fastify/swagger-ui'
 import type { FastifyInstance } from 'fastify'
 import { jsonSchemaTransform, serializerCompiler, validatorCompiler } from 'fastify-type-provider-zod'
 import { VERSION } from '../../core/version.ts'
-import type { WebParts } from '../server.ts'
+import type { WebContext } from '../server.ts'
 import { addBackupRoutes } from './backups.ts'
 import { addRunRoutes } from './runs.ts'
 import { addStartRoutes } from './start.ts'
 
 /** Registers all API routes, the OpenAPI document and the interactive documentation at /api/docs. */
-export async function addApi(server: FastifyInstance, parts: WebParts): Promise<void> {
+export async function addApi(server: FastifyInstance, parts: WebContext): Promise<void> {
   server.setValidatorCompiler(validatorCompiler)
   server.setSerializerCompiler(serializerCompiler)
   await server.register(swagger, {

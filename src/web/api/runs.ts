@@ -3,26 +3,26 @@ import type { Client } from '@temporalio/client'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
-import { requireRole, roleToSteer, type Update } from '../../access/roles.ts'
-import { holderOf, type Person, readTokens } from '../../access/tokens.ts'
+import { requireRole, roleToUpdate, type UpdateName } from '../../access/roles.ts'
+import { authenticateToken, type Principal, readTokens } from '../../access/tokens.ts'
 import { WORKFLOWS } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/messages.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { describeRun } from '../../runs/describe.ts'
 import { cancelRun, updateRun } from '../../runs/steer.ts'
-import { listRuns, SHOWN } from '../../state/temporal.ts'
-import type { RunSeen } from '../../state/overview.ts'
-import { problemOf } from '../problem.ts'
-import { kebab } from '../paths.ts'
-import type { WebParts } from '../server.ts'
+import { listRuns, VISIBLE_RUNS_QUERY } from '../../state/temporal.ts'
+import type { RunListing } from '../../state/overview.ts'
+import { toHttpProblem } from '../problem.ts'
+import { toKebabCase } from '../paths.ts'
+import type { WebContext } from '../server.ts'
 
-const tags = ['Runs']
-const params = z.object({ run: z.string().describe('its id, URL-encoded: backup%2Forders%2F…') })
-const name = z.string().regex(/^[\w-]+$/)
-const filter = z.object({
-  source: name.optional(),
-  group: name.optional().describe('a failover group'),
+const RUN_TAGS = ['Runs']
+const runParamsSchema = z.object({ run: z.string().describe('its id, URL-encoded: backup%2Forders%2F…') })
+const nameSchema = z.string().regex(/^[\w-]+$/)
+const runFilterSchema = z.object({
+  source: nameSchema.optional(),
+  group: nameSchema.optional().describe('a failover group'),
   type: z.enum(Object.keys(WORKFLOWS) as [string, ...string[]]).optional(),
   before: z.iso
     .datetime({ offset: true })
@@ -31,43 +31,53 @@ const filter = z.object({
   limit: z.coerce.number().int().min(1).max(500).default(50),
 })
 
-export function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebParts, 'client' | 'config'>): void {
+export function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebContext, 'client' | 'config'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
 
-  api.get('/api/v1/runs', { schema: { tags, summary: 'List runs, newest first', querystring: filter } }, async ({ query }) => {
-    const runs = await findRuns(await client(), query)
-    return { runs, ...(runs.length === query.limit && { before: runs.at(-1)?.startedAt }) }
-  })
+  api.get(
+    '/api/v1/runs',
+    { schema: { tags: RUN_TAGS, summary: 'List runs, newest first', querystring: runFilterSchema } },
+    async ({ query }) => {
+      const runs = await findRuns(await client(), query)
+      return { runs, ...(runs.length === query.limit && { before: runs.at(-1)?.startedAt }) }
+    },
+  )
 
-  const one = { tags, summary: 'Show a run: its steps, what it waits for, and how it ended', params }
+  const one = { tags: RUN_TAGS, summary: 'Show a run: its steps, what it waits for, and how it ended', params: runParamsSchema }
   api.get('/api/v1/runs/:run', { schema: one }, async ({ params: { run } }) => describeRun(await client(), run))
 
-  const events = { tags, summary: 'Follow a run: server-sent events "progress", then "end"', params }
-  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => follow(await client(), run, reply))
+  const events = { tags: RUN_TAGS, summary: 'Follow a run: server-sent events "progress", then "end"', params: runParamsSchema }
+  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => streamRunEvents(await client(), run, reply))
 
-  const cancel = { tags, summary: 'Ask a run to stop; what it has begun is undone', params }
+  const cancel = { tags: RUN_TAGS, summary: 'Ask a run to stop; what it has begun is undone', params: runParamsSchema }
   api.post('/api/v1/runs/:run/cancel', { schema: cancel, config: { role: 'operator' } }, async ({ params: { run } }, reply) => {
     await cancelRun(await client(), run)
     return reply.code(202).send({ run, cancelRequested: true })
   })
 
-  for (const update of Object.keys(UPDATES) as Update[]) {
-    const schema = { tags, summary: UPDATES[update].about, operationId: update, params, body: bodies[update] ?? withReason }
-    api.post(`/api/v1/runs/:run/${kebab(update)}`, { schema, config: { role: roleToSteer(update) } }, async (request) => {
+  for (const update of Object.keys(UPDATES) as UpdateName[]) {
+    const schema = {
+      tags: RUN_TAGS,
+      summary: UPDATES[update].about,
+      operationId: update,
+      params: runParamsSchema,
+      body: updateBodySchemas[update] ?? reasonBodySchema,
+    }
+    api.post(`/api/v1/runs/:run/${toKebabCase(update)}`, { schema, config: { role: roleToUpdate(update) } }, async (request) => {
       const body = request.body as { secondToken?: string }
-      const said = await asSaid(body, request.person, config.access.tokensFile)
-      return updateRun(await client(), request.params.run, update, said)
+      const updateInput = await buildUpdateInput(body, request.person, config.access.tokensFile)
+      return updateRun(await client(), request.params.run, update, updateInput)
     })
   }
 }
 
-const withReason = z.strictObject({ reason: z.string().min(1).describe('why; stands in the record') })
-const withStep = withReason.extend({ step: z.string().min(1) })
-const bodies: Partial<Record<Update, z.ZodObject>> = {
-  approve: withReason.extend({ planHash: z.string().min(1).describe('of the plan as it was seen') }),
-  retryStep: withStep,
-  skipStep: withStep,
-  attestFenced: withReason.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
+const reasonBodySchema = z.strictObject({ reason: z.string().min(1).describe('why; stands in the record') })
+const stepBodySchema = reasonBodySchema.extend({ step: z.string().min(1) })
+const updateBodySchemas: Partial<Record<UpdateName, z.ZodObject>> = {
+  approve: reasonBodySchema.extend({ planHash: z.string().min(1).describe('of the plan as it was seen') }),
+  retryStep: stepBodySchema,
+  skipStep: stepBodySchema,
+  attestFenced: reasonBodySchema.extend({ secondToken: z.string().describe('the token of the second person, who types it in') }),
 }
 
 /**
@@ -76,36 +86,36 @@ const bodies: Partial<Record<Update, z.ZodObject>> = {
  * @throws UNAUTHENTICATED if `secondToken` is invalid or belongs to an agent.
  * @throws PERMISSION_DENIED if the second person is not an approver.
  */
-export async function asSaid(
-  { secondToken, ...said }: { secondToken?: string },
-  { name: actor }: Person,
+export async function buildUpdateInput(
+  { secondToken, ...fields }: { secondToken?: string },
+  { name: actor }: Principal,
   tokensFile: string,
 ): Promise<object> {
-  if (secondToken === undefined) return { ...said, actor }
-  const second = holderOf(await readTokens(tokensFile), secondToken)
+  if (secondToken === undefined) return { ...fields, actor }
+  const second = authenticateToken(await readTokens(tokensFile), secondToken)
   if (!second || second.agent)
     throw new HoldfastError('UNAUTHENTICATED', 'The token of the second person is not valid, or not that of a person', {
       next: 'let the second person type it in',
     })
-  requireRole(second, roleToSteer('attestFenced'), 'attest a fence')
-  return { ...said, actor, secondPerson: second.name }
+  requireRole(second, roleToUpdate('attestFenced'), 'attest a fence')
+  return { ...fields, actor, secondPerson: second.name }
 }
 
 /** The filter schema allows no quotes in values, so they cannot inject into the query. */
-function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof filter>): Promise<RunSeen[]> {
-  const wanted = [
-    type === undefined ? SHOWN : `WorkflowType = '${type}'`,
+function findRuns(client: Client, { source, group, type, before, limit }: z.output<typeof runFilterSchema>): Promise<RunListing[]> {
+  const conditions = [
+    type === undefined ? VISIBLE_RUNS_QUERY : `WorkflowType = '${type}'`,
     source !== undefined && `${SEARCH_ATTRIBUTES.source.name} = '${source}'`,
     group !== undefined && `${SEARCH_ATTRIBUTES.group.name} = '${group}'`,
     before !== undefined && `StartTime < '${new Date(before).toISOString()}'`,
   ]
-  return listRuns(client, wanted.filter(Boolean).join(' AND '), limit)
+  return listRuns(client, conditions.filter(Boolean).join(' AND '), limit)
 }
 
-const LOOK_MS = 1_000
+const POLL_INTERVAL_MS = 1_000
 
 /** Streams each change of a run as a server-sent event, until the run ends or the client disconnects. */
-async function follow(client: Client, run: string, reply: FastifyReply): Promise<void> {
+async function streamRunEvents(client: Client, run: string, reply: FastifyReply): Promise<void> {
   // Check the run before the stream starts, so that an unknown ID gets a normal error response.
   await client.workflow.getHandle(run).describe()
   reply.hijack()
@@ -120,10 +130,10 @@ async function follow(client: Client, run: string, reply: FastifyReply): Promise
       if (now !== shown) raw.write(`event: ${ended ? 'end' : 'progress'}\ndata: ${now}\n\n`)
       if (ended) break
       shown = now
-      await new Promise((resolve) => setTimeout(resolve, LOOK_MS))
+      await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS))
     }
   } catch (error) {
-    raw.write(`event: problem\ndata: ${JSON.stringify(problemOf(error))}\n\n`)
+    raw.write(`event: problem\ndata: ${JSON.stringify(toHttpProblem(error))}\n\n`)
   } finally {
     raw.end()
   }

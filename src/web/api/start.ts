@@ -3,18 +3,18 @@ import type { FastifyInstance } from 'fastify'
 import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { roleToStart } from '../../access/roles.ts'
-import type { Person } from '../../access/tokens.ts'
+import type { Principal } from '../../access/tokens.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { startRun } from '../../runs/start.ts'
-import { kebab, runPath } from '../paths.ts'
-import type { WebParts } from '../server.ts'
+import { toKebabCase, runApiPath } from '../paths.ts'
+import type { WebContext } from '../server.ts'
 
-const started = z.object({
+const startedRunSchema = z.object({
   run: z.string().describe('the id of the run, here, in the Temporal UI and for holdfast follow'),
   status: z.string().describe('where its state is'),
   events: z.string().describe('its progress, as server-sent events'),
 })
-const headers = z.object({
+const startHeadersSchema = z.object({
   'idempotency-key': z
     .string()
     .min(1)
@@ -24,22 +24,31 @@ const headers = z.object({
 })
 
 /** Input fields that the server fills in from the authenticated user. */
-const PERSON = ['requestedBy', 'actor'] as const
+const ACTOR_FIELDS = ['requestedBy', 'actor'] as const
 
 /** Registers a route that starts each workflow type, with the same input as in the Temporal UI. */
-export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebParts, 'client'>): void {
+export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebContext, 'client'>): void {
   const api = server.withTypeProvider<ZodTypeProvider>()
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[]) {
     const { about, example } = WORKFLOWS[type]
-    const body = withoutPerson(type).meta({ example: Object.fromEntries(Object.entries(example).filter(([key]) => !isPerson(key))) })
-    const schema = { tags: ['Start'], operationId: type, summary: about, headers, body, response: { 202: started } }
-    api.post(`/api/v1/admin/${kebab(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
+    const body = schemaWithoutActor(type).meta({
+      example: Object.fromEntries(Object.entries(example).filter(([key]) => !isActorField(key))),
+    })
+    const schema = {
+      tags: ['Start'],
+      operationId: type,
+      summary: about,
+      headers: startHeadersSchema,
+      body,
+      response: { 202: startedRunSchema },
+    }
+    api.post(`/api/v1/admin/${toKebabCase(type)}`, { schema, config: { role: roleToStart(type) } }, async (request, reply) => {
       const key = request.headers['idempotency-key']
-      const input = withPerson(type, request.body as Record<string, unknown>, request.person)
+      const input = withActor(type, request.body as Record<string, unknown>, request.person)
       // Scope the key to the user, so that the keys of different users cannot collide.
       const idempotencyKey = key && JSON.stringify([request.person.name, key])
       const { workflowId } = await startRun(await client(), type, input, { idempotencyKey })
-      const status = runPath(workflowId)
+      const status = runApiPath(workflowId)
       return reply
         .code(202)
         .header('location', status)
@@ -48,17 +57,17 @@ export function addStartRoutes(server: FastifyInstance, { client }: Pick<WebPart
   }
 }
 
-const isPerson = (key: string): boolean => (PERSON as readonly string[]).includes(key)
-const personOf = (type: WorkflowType) => PERSON.filter((key) => key in WORKFLOWS[type].schema.shape)
+const isActorField = (key: string): boolean => (ACTOR_FIELDS as readonly string[]).includes(key)
+const listActorFields = (type: WorkflowType) => ACTOR_FIELDS.filter((key) => key in WORKFLOWS[type].schema.shape)
 
 /** Sets the actor fields of a workflow input to the authenticated user, which prevents impersonation. */
-export const withPerson = (type: WorkflowType, input: Record<string, unknown>, { name }: Person): Record<string, unknown> => ({
+export const withActor = (type: WorkflowType, input: Record<string, unknown>, { name }: Principal): Record<string, unknown> => ({
   ...input,
-  ...Object.fromEntries(personOf(type).map((key) => [key, name])),
+  ...Object.fromEntries(listActorFields(type).map((key) => [key, name])),
 })
 
-function withoutPerson(type: WorkflowType): z.ZodObject {
+function schemaWithoutActor(type: WorkflowType): z.ZodObject {
   const schema: z.ZodObject = WORKFLOWS[type].schema
-  const asked = Object.entries(schema.shape).filter(([key]) => !isPerson(key))
-  return personOf(type).length === 0 ? schema : z.strictObject(Object.fromEntries(asked))
+  const asked = Object.entries(schema.shape).filter(([key]) => !isActorField(key))
+  return listActorFields(type).length === 0 ? schema : z.strictObject(Object.fromEntries(asked))
 }

@@ -1,15 +1,15 @@
 /** Renders the page of a failover group: its readiness, and the forms for failover and failback. */
 import { html } from 'ghtml'
-import { moment } from '../../core/readable.ts'
+import { formatLocalTime } from '../../core/readable.ts'
 import { runName } from '../../runs/name.ts'
-import { type GroupOverview, isReady, sitesOf } from '../../state/groups.ts'
+import { type GroupOverview, isGroupReady, getCurrentSites } from '../../state/groups.ts'
 import type { Health } from '../../state/health.ts'
 import type { Overview } from '../../state/overview.ts'
-import { eventsAfter } from '../events.ts'
+import { getEventsUrl } from '../events.ts'
 import { runPagePath } from '../paths.ts'
-import { type Act, choices, field, startForm, tick } from './forms.ts'
-import { page } from './frame.ts'
-import { figureList, runRows } from './parts.ts'
+import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
+import { renderPage } from './frame.ts'
+import { figureList, runTable } from './parts.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are well, and nothing is lost'],
@@ -18,16 +18,16 @@ const MODES = [
 
 export function groupFigures(group: GroupOverview): string {
   const { checked, lastSwitch } = group
-  const { primary = 'unknown', standby = 'unknown', isChecked } = sitesOf(group)
+  const { primary = 'unknown', standby = 'unknown', isChecked } = getCurrentSites(group)
   const approvals = lastSwitch?.approvals?.join(', ')
   return figureList([
     ['Primary', html`${primary}`],
     ['Standby', html`${standby}${isChecked ? `, ${checked?.lag}` : ''}`],
-    ['Checked', html`${checked ? moment(checked.at) : 'never'}`],
+    ['Checked', html`${checked ? formatLocalTime(checked.at) : 'never'}`],
     [
       'Last switch',
       lastSwitch
-        ? html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${moment(lastSwitch.startedAt)}</a>`
+        ? html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
         : 'none known',
     ],
     ['Approved by', lastSwitch ? html`${lastSwitch.approvals ? approvals || 'nobody: none was needed' : 'unknown'}` : '–'],
@@ -35,8 +35,8 @@ export function groupFigures(group: GroupOverview): string {
 }
 
 /** Returns the readiness label of a group. A check from before the last switch does not count. */
-export function readinessOf(group: GroupOverview): { health: Health; word: string } {
-  const ready = isReady(group)
+export function getReadinessLabel(group: GroupOverview): { health: Health; word: string } {
+  const ready = isGroupReady(group)
   if (ready === undefined) return { health: 'unknown', word: group.checked ? 'Not checked since the last switch' : 'Not checked' }
   return ready
     ? { health: 'recoverable', word: 'Ready' }
@@ -44,7 +44,7 @@ export function readinessOf(group: GroupOverview): { health: Health; word: strin
 }
 
 export const groupBadge = (group: GroupOverview): string => {
-  const { health, word } = readinessOf(group)
+  const { health, word } = getReadinessLabel(group)
   return html`<b class="badge ${health}">${word}</b>`
 }
 
@@ -53,22 +53,24 @@ export const failingChecks = (group: GroupOverview): string[] =>
     ? [
         html`<p class="problem">Nobody knows whether a failover would work: <a href="${runPagePath(group.failedCheck.workflowId)}">why the check failed</a></p>`,
       ]
-    : sitesOf(group).isChecked
+    : getCurrentSites(group).isChecked
       ? (group.checked?.failing ?? []).map(({ name, detail }) => html`<p class="problem">${name}: ${detail}</p>`)
       : []
 
 /** Renders the complete page of a failover group. */
-export function groupPage(overview: Overview, group: GroupOverview, act: Act): string {
+export function groupPage(overview: Overview, group: GroupOverview, act: FormContext): string {
   const { group: name } = group
-  const reason = field('reason', 'Reason', { required: true, hint: 'It stands in the record.' })
+  const reason = inputField('reason', 'Reason', { required: true, hint: 'It stands in the record.' })
   const failover = startForm(
     act,
     'failover',
     'Fail over',
     { group: name },
-    choices('mode', 'Kind', MODES) + reason + tick('acceptLoss', 'Go on even if the standby is too far behind, or nobody knows how far'),
+    radioGroup('mode', 'Kind', MODES) +
+      reason +
+      checkbox('acceptLoss', 'Go on even if the standby is too far behind, or nobody knows how far'),
   )
-  const failback = startForm(act, 'failback', 'Fail back', { group: name }, field('reason', 'Reason', { required: true }))
+  const failback = startForm(act, 'failback', 'Fail back', { group: name }, inputField('reason', 'Reason', { required: true }))
   const runs = overview.runs.filter(({ about }) => about === name).slice(0, 20)
   const main = html`<h1>${name}</h1><p>!${groupBadge(group)}</p><section class="card">!${groupFigures(group)}
 !${failingChecks(group)}
@@ -79,6 +81,6 @@ export function groupPage(overview: Overview, group: GroupOverview, act: Act): s
       : html`<h2>Make the other site the primary</h2><section class="card"><p>The run shows its plan first. Somebody else approves it, where the configuration asks for that.</p>!${failover}</section>
 <h2>Move back after a failover</h2><section class="card">!${failback}</section>`
   }
-<h2>Runs</h2>!${runRows(runs, Date.parse(overview.at))}`
-  return page({ title: name, at: overview.at, person: act.person, events: eventsAfter(overview) }, main)
+<h2>Runs</h2>!${runTable(runs, Date.parse(overview.at))}`
+  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
 }

@@ -1,12 +1,12 @@
 /** Renders the page layout and shared HTML components. The `html` tag escapes `${…}` and inserts `!${…}` as raw HTML. */
 import { html } from 'ghtml'
 import type { Health } from '../../state/health.ts'
-import { DAYS, type DayState, type RunSeen, type SourceOverview } from '../../state/overview.ts'
+import { HISTORY_DAYS, type DayState, type RunListing, type SourceOverview } from '../../state/overview.ts'
 import { runPagePath } from '../paths.ts'
 import { runName } from '../../runs/name.ts'
-import { moment, plural, bytes, span } from '../../core/readable.ts'
+import { formatLocalTime, plural, formatBytes, formatDuration } from '../../core/readable.ts'
 
-export const HEALTH_WORDS: Record<Health, string> = {
+export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',
   never: 'No backup',
   unverified: 'Unverified',
@@ -17,13 +17,13 @@ export const HEALTH_WORDS: Record<Health, string> = {
   recoverable: 'Recoverable',
 }
 
-export const badge = (health: Health): string => html`<b class="badge ${health}">${HEALTH_WORDS[health]}</b>`
+export const healthBadge = (health: Health): string => html`<b class="badge ${health}">${HEALTH_LABELS[health]}</b>`
 
 /** Renders a definition list. The values must already be HTML. */
 export const figureList = (figures: readonly (readonly [term: string, value: string])[]): string =>
   html`<dl>!${figures.map(([term, value]) => html`<div><dt>${term}</dt><dd>!${value}</dd></div>`)}</dl>`
 
-export const command = (text: string): string => html`<code class="command" tabindex="0">${text}</code>`
+export const commandSnippet = (text: string): string => html`<code class="command" tabindex="0">${text}</code>`
 
 /**
  * Renders the daily backup history as a strip. Consecutive days with the same state share one dashed stroke, which keeps a page with 100
@@ -39,44 +39,44 @@ export function dayStrip(days: readonly DayState[]): string {
     at = end
   }
   const paths = Object.entries(strokes).map(([state, path]) => html`<path class="${state}" d="${path}"/>`)
-  return html`<svg class="days" viewBox="0 0 ${DAYS} 2" preserveAspectRatio="none" role="img" aria-label="${dayWords(days)}">!${paths}</svg>`
+  return html`<svg class="days" viewBox="0 0 ${HISTORY_DAYS} 2" preserveAspectRatio="none" role="img" aria-label="${describeDays(days)}">!${paths}</svg>`
 }
 
-function dayWords(days: readonly DayState[]): string {
+function describeDays(days: readonly DayState[]): string {
   const count = (state: DayState) => days.filter((day) => day === state).length
   const failed = count('failed')
   return `last ${days.length} days: ${plural(count('verified') + count('backup'), 'day')} with a backup, ${failed === 0 ? 'none' : failed} with a failure`
 }
 
 /** Renders the daily backup history as a calendar with one column per week, ending today. */
-export function calendar(days: readonly DayState[], now: number): string {
+export function dayCalendar(days: readonly DayState[], now: number): string {
   const date = (index: number) => new Date(now - (days.length - 1 - index) * 86_400_000)
   const first = (date(0).getDay() + 6) % 7
   const cells = days.map((state, index) => {
     const at = index + first
-    const title = `${date(index).toLocaleDateString('en-GB', { weekday: 'short', day: 'numeric', month: 'short' })}: ${DAY_WORDS[state]}`
+    const title = `${date(index).toLocaleDateString('en-GB', { weekday: 'short', day: 'numeric', month: 'short' })}: ${DAY_LABELS[state]}`
     return html`<rect class="${state}" x="${Math.floor(at / 7) * 12}" y="${(at % 7) * 12}" width="10" height="10" rx="2"><title>${title}</title></rect>`
   })
   const width = Math.ceil((days.length + first) / 7) * 12
-  return html`<svg class="calendar" viewBox="0 0 ${width} 84" role="img" aria-label="${dayWords(days)}">!${cells}</svg>`
+  return html`<svg class="calendar" viewBox="0 0 ${width} 84" role="img" aria-label="${describeDays(days)}">!${cells}</svg>`
 }
 
-export const DAY_WORDS: Record<DayState, string> = {
+export const DAY_LABELS: Record<DayState, string> = {
   none: 'no backup',
   backup: 'backup, not verified',
   verified: 'backup, verified',
   failed: 'a backup or verification failed',
 }
 
-export function sizeLine({ sizes }: Pick<SourceOverview, 'sizes'>): string {
+export function sizeChart({ sizes }: Pick<SourceOverview, 'sizes'>): string {
   if (sizes.length < 2) return ''
   const most = Math.max(...sizes, 1)
   const points = sizes.map((bytes, at) => `${Math.round((at * 100) / (sizes.length - 1))},${Math.round(19 - (bytes * 17) / most)}`)
   return html`<svg class="sizes" viewBox="0 0 100 20" preserveAspectRatio="none" aria-hidden="true"><polyline points="${points.join(' ')}"/></svg>
-<p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${bytes(most)}</p>`
+<p class="quiet legend">Size of the last ${sizes.length} recovery points, at most ${formatBytes(most)}</p>`
 }
 
-const OUTCOME_WORDS: Record<RunSeen['outcome'], string> = {
+const OUTCOME_LABELS: Record<RunListing['outcome'], string> = {
   running: 'running',
   waiting: 'waits for a person',
   success: 'succeeded',
@@ -86,12 +86,12 @@ const OUTCOME_WORDS: Record<RunSeen['outcome'], string> = {
   skipped: 'skipped',
 }
 
-export function runRows(runs: readonly RunSeen[], now: number, { label = 'Runs', none = 'Nothing ran lately.' } = {}): string {
+export function runTable(runs: readonly RunListing[], now: number, { label = 'Runs', none = 'Nothing ran lately.' } = {}): string {
   if (runs.length === 0) return html`<p class="quiet">${none}</p>`
   const rows = runs.map(({ workflowId, type, about, startedAt, endedAt, outcome }) => {
-    const took = span((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
-    return html`<tr><td><b class="outcome ${outcome}">${OUTCOME_WORDS[outcome]}</b></td><td><a href="${runPagePath(workflowId)}">${runName({ type, about })}</a></td>
-<td><time datetime="${startedAt}">${moment(startedAt)}</time></td><td>${took}</td></tr>`
+    const took = formatDuration((Date.parse(endedAt ?? new Date(now).toISOString()) - Date.parse(startedAt)) / 1000)
+    return html`<tr><td><b class="outcome ${outcome}">${OUTCOME_LABELS[outcome]}</b></td><td><a href="${runPagePath(workflowId)}">${runName({ type, about })}</a></td>
+<td><time datetime="${startedAt}">${formatLocalTime(startedAt)}</time></td><td>${took}</td></tr>`
   })
   return html`<div class="scroll" tabindex="0" role="region" aria-label="${label}"><table><thead><tr><th>Outcome</th><th>Run</th><th>Started</th><th>Took</th></tr></thead><tbody>!${rows}</tbody></table></div>`
 }

@@ -1,14 +1,14 @@
 /** Renders the restore page of a source: a timeline, and forms to select the recovery point, the content and the target. */
 import { html } from 'ghtml'
-import type { Windows } from '../../core/planning.ts'
-import { bytes, moment, plural } from '../../core/readable.ts'
+import type { RecoveryWindows } from '../../core/planning.ts'
+import { formatBytes, formatLocalTime, plural } from '../../core/readable.ts'
 import type { PointSummary } from '../../core/records.ts'
-import { type Act, choices, field, startForm } from './forms.ts'
-import { page } from './frame.ts'
-import { timeline } from './timeline.ts'
+import { type FormContext, radioGroup, inputField, startForm } from './forms.ts'
+import { renderPage } from './frame.ts'
+import { renderTimeline } from './timeline.ts'
 
 /** The data that the restore page shows. */
-export interface Restorable {
+export interface RestorePageData {
   source: string
   driver: string
   /** Newest first. */
@@ -16,18 +16,18 @@ export interface Restorable {
   /** True if the driver can restore individual parts of a recovery point. */
   hasParts: boolean
   /** The point-in-time recovery windows, if the source archives WAL. */
-  windows?: Windows | undefined
+  windows?: RecoveryWindows | undefined
   /** The error message if the windows could not be read. */
   windowProblem?: string | undefined
 }
 
-const POINTS = 30
-const PLACES = [
+const MAX_POINTS_OFFERED = 30
+const RESTORE_TARGETS = [
   ['beside', 'To a new instance. The live system is not touched'],
   ['live', 'In place. You see what would be replaced, and confirm it, before anything happens'],
 ] as const
 /** The description of a source's parts, by driver. */
-const PARTS: Record<string, string> = {
+const PART_HINTS: Record<string, string> = {
   files: 'files or folders, like etc/nginx',
   bucket: 'keys or prefixes, like invoices/2026/',
   redis: 'graphs',
@@ -38,56 +38,56 @@ const PARTS: Record<string, string> = {
 }
 
 /** Renders the complete restore page. The forms appear only for users who may start a restore. */
-export function restorePage(restorable: Restorable, act: Act): string {
+export function restorePage(restorable: RestorePageData, act: FormContext): string {
   const { source, points, windows, windowProblem } = restorable
   const main = html`<h1>Restore ${source}</h1>
-!${mayRestore(act) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
-!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : timeline(points, windows, Date.parse(act.once))}
-!${pointPart(restorable, act)}!${windows ? momentPart(source, windows, act) : ''}
+!${canRestore(act) ? '' : html`<p class="note">Restoring needs the role operator. The command is: holdfast restore ${source}</p>`}
+!${points.length === 0 ? html`<p>There is no recovery point yet.</p>` : renderTimeline(points, windows, Date.parse(act.once))}
+!${renderRestoreForm(restorable, act)}!${windows ? renderPitrForm(source, windows, act) : ''}
 !${windowProblem === undefined ? '' : html`<p class="note">The moments in between are unknown: ${windowProblem}</p>`}`
-  return page({ title: `Restore ${source}`, at: act.once, person: act.person }, main)
+  return renderPage({ title: `Restore ${source}`, at: act.once, person: act.person }, main)
 }
 
-const mayRestore = (act: Act): boolean => startForm(act, 'restore', '', {}) !== ''
+const canRestore = (act: FormContext): boolean => startForm(act, 'restore', '', {}) !== ''
 
-function pointPart({ source, driver, points, hasParts }: Restorable, act: Act): string {
-  if (points.length === 0 || !mayRestore(act)) return ''
+function renderRestoreForm({ source, driver, points, hasParts }: RestorePageData, act: FormContext): string {
+  if (points.length === 0 || !canRestore(act)) return ''
   const verified = points.find(({ good }) => good)
-  const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, POINTS)
-  const hint = `${PARTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
+  const offered = [...(verified ? [verified] : []), ...points.filter((point) => point !== verified)].slice(0, MAX_POINTS_OFFERED)
+  const hint = `${PART_HINTS[driver] ?? 'names of its parts'}, separated by commas. Empty: everything.`
   const fields = [
-    choices(
+    radioGroup(
       'recoveryPoint',
       'From when',
       offered.map((point) => [point.id, pointLabel(point)] as const),
     ),
-    hasParts ? field('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
-    choices('target', 'Where to', PLACES),
+    hasParts ? inputField('parts[]', 'What', { hint }) : driver.startsWith('postgres-') ? tablesField() : '',
+    radioGroup('target', 'Where to', RESTORE_TARGETS),
   ]
   return html`<h2>Restore a recovery point</h2><section class="card">!${startForm(act, 'restore', 'Restore', { source }, fields.join(''))}</section>`
 }
 
 const tablesField = (): string =>
-  field('tables[]', 'What', {
+  inputField('tables[]', 'What', {
     hint: 'Tables like public.orders, separated by commas. You see what would change before you copy them back. Empty: everything.',
   })
 
 const pointLabel = ({ createdAt, good, proof, sizeBytes }: PointSummary): string => {
   const state = good ? 'verified' : proof?.ok === false ? 'VERIFICATION FAILED' : 'not verified'
-  return `${moment(createdAt)}, ${state}, ${bytes(sizeBytes)}`
+  return `${formatLocalTime(createdAt)}, ${state}, ${formatBytes(sizeBytes)}`
 }
 
 /** Renders the form for point-in-time recovery, with the available windows. */
-function momentPart(source: string, { windows, gaps }: Windows, act: Act): string {
-  const whole = windows.filter(({ alone }) => !alone)
-  if (whole.length === 0) return ''
-  const isForked = new Set(whole.map((window) => window.timeline)).size > 1
-  const lines = whole.map(
+function renderPitrForm(source: string, { windows, gaps }: RecoveryWindows, act: FormContext): string {
+  const continuous = windows.filter(({ alone }) => !alone)
+  if (continuous.length === 0) return ''
+  const isForked = new Set(continuous.map((window) => window.timeline)).size > 1
+  const lines = continuous.map(
     ({ from, to, timeline: number }) =>
-      html`<li>${moment(from.time, 'seconds')} to ${moment(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
+      html`<li>${formatLocalTime(from.time, 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${number}` : ''}</li>`,
   )
   const missing = gaps.filter(({ expired }) => !expired).length
-  const when = field('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
+  const when = inputField('target.time', 'From when', { type: 'datetime-local', required: true, hint: 'A moment before the mistake.' })
   return html`<h2>Restore any moment</h2><section class="card"><p>To a new instance. The live system is not touched. Every moment of these can be restored:</p><ul>!${lines}</ul>
 !${isForked ? html`<p class="quiet">Each failover and each restore in place begins a new timeline.</p>` : ''}
 !${missing === 0 ? '' : html`<p class="problem">The log has ${plural(missing, 'gap')}. Moments in a gap cannot be restored.</p>`}

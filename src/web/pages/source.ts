@@ -4,25 +4,25 @@ import { isDegrading, omittedNames } from '../../core/omissions.ts'
 import type { Omission } from '../../core/records.ts'
 import { plural } from '../../core/readable.ts'
 import type { Overview, SourceOverview } from '../../state/overview.ts'
-import { eventsAfter } from '../events.ts'
-import { type Act, startForm } from './forms.ts'
-import { page } from './frame.ts'
-import { badge, calendar, command, DAY_WORDS, runRows, sizeLine } from './parts.ts'
-import { reasonParts, sourceFigures } from './source-parts.ts'
+import { getEventsUrl } from '../events.ts'
+import { type FormContext, startForm } from './forms.ts'
+import { renderPage } from './frame.ts'
+import { healthBadge, dayCalendar, commandSnippet, DAY_LABELS, runTable, sizeChart } from './parts.ts'
+import { renderReasons, sourceFigures } from './source-parts.ts'
 
-const RUNS = 20
+const MAX_RUNS_SHOWN = 20
 
 /** Renders the complete page of a source. `omissions` lists the data that the newest backup left out. */
-export function sourcePage(overview: Overview, source: SourceOverview, act: Act, omissions: readonly Omission[] = []): string {
+export function sourcePage(overview: Overview, source: SourceOverview, act: FormContext, omissions: readonly Omission[] = []): string {
   const now = Date.parse(overview.at)
   const { source: name, driver, health, reasons, days, points } = source
-  const main = html`<h1>${name}</h1><p>!${badge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
-!${reasonParts(reasons, act)}!${toDo(source, act)}
-<section class="card">!${sourceFigures(source, now)}!${sizeLine(source)}</section>!${omissionSection(omissions)}
-<h2>Last three months</h2>!${calendar(days, now)}
-<p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_WORDS[state]} `)}</p>
-<h2>Runs</h2>!${runRows(overview.runs.filter(({ about }) => about === name).slice(0, RUNS), now)}`
-  return page({ title: name, at: overview.at, person: act.person, events: eventsAfter(overview) }, main)
+  const main = html`<h1>${name}</h1><p>!${healthBadge(health)} <span class="quiet">${driver}, ${plural(points, 'recovery point')}</span></p>
+!${renderReasons(reasons, act)}!${renderActions(source, act)}
+<section class="card">!${sourceFigures(source, now)}!${sizeChart(source)}</section>!${omissionSection(omissions)}
+<h2>Last three months</h2>!${dayCalendar(days, now)}
+<p class="legend quiet">!${(['verified', 'backup', 'failed', 'none'] as const).map((state) => html`<i class="${state}"></i> ${DAY_LABELS[state]} `)}</p>
+<h2>Runs</h2>!${runTable(overview.runs.filter(({ about }) => about === name).slice(0, MAX_RUNS_SHOWN), now)}`
+  return renderPage({ title: name, at: overview.at, person: act.person, events: getEventsUrl(overview) }, main)
 }
 
 function omissionSection(omissions: readonly Omission[]): string {
@@ -36,10 +36,10 @@ function omissionSection(omissions: readonly Omission[]): string {
 }
 
 /** Renders action buttons, or the equivalent commands if the user lacks the role. */
-function toDo({ source, newest, reasons }: SourceOverview, act: Act): string {
+function renderActions({ source, newest, reasons }: SourceOverview, act: FormContext): string {
   const backUp = startForm(act, 'backup', 'Back up now', { source })
   if (backUp === '')
-    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(command)}</p>`
+    return html`<p class="actions">!${[`holdfast backup ${source}`, `holdfast restore ${source}`, `holdfast list ${source}`].map(commandSnippet)}</p>`
   const verify = newest === undefined ? '' : startForm(act, 'verifyRestore', 'Verify the newest', { source, recoveryPoint: newest })
   const restore = newest === undefined ? '' : html`<a class="button" href="/sources/${encodeURIComponent(source)}/restore">Restore</a>`
   // Omit the backup button if the first reason already shows it.

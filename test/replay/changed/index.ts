@@ -2,9 +2,9 @@
 import { proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../../../activities/backup.ts'
 import { parseInput } from '../../../workflows/lib/failure.ts'
-import { control } from '../../../workflows/lib/options.ts'
+import { CONTROL_OPTIONS } from '../../../workflows/lib/options.ts'
 
-const { preflight } = proxyActivities<BackupActivities>(control)
+const { preflight } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 
 export async function backup(given: unknown): Promise<void> {
   const { source } = parseInput('backup', given)

@@ -8,7 +8,7 @@ import { fileURLToPath } from 'node:url'
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import { parse, stringify } from 'yaml'
 import { createCleanup, type Stack, startStack } from '../../../scripts/quickstart/stack.ts'
-import { reachableFolder } from '../../../scripts/toolbox/postgres.ts'
+import { createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
 import { loadConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
 import { until } from '../../../src/process/wait.ts'
@@ -73,7 +73,7 @@ export async function openCrashStage(say: (line: string) => void = () => {}, sig
   const cleanup = createCleanup()
   try {
     // Not inside of the stack's folder: the path of a socket has 107 bytes.
-    const scratch = await reachableFolder('hfc-')
+    const scratch = await createAccessibleTempDir('hfc-')
     cleanup.add(() => rm(scratch, { recursive: true, force: true }))
     // Each lane starts its own workers.
     const stack = await startStack(say, cleanup, signal, { hasWorker: false })

@@ -1,8 +1,8 @@
 /** Makes so many files, captures them into a store that keeps nothing, and prints what the point says it holds and the most resident MiB. */
 import { execFileSync } from 'node:child_process'
 import { filesSource } from '../../../src/drivers/files/config.ts'
-import { createFiles } from '../../../src/drivers/files/index.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
+import { createFilesDriver } from '../../../src/drivers/files/index.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 
 const [root = '', files = '0'] = process.argv.slice(2)
@@ -22,8 +22,8 @@ const store = {
     return { ...(await memory.startUpload(key)), part: async () => {}, complete }
   },
 }
-const driver = createFiles(filesSource.parse({ driver: 'files', repository: 'hot', root }))
-const sink = createSink({ store, prefix: 'probe/', attempt: 1, recipients: [] })
+const driver = createFilesDriver(filesSource.parse({ driver: 'files', repository: 'hot', root }))
+const sink = createArtifactSink({ store, prefix: 'probe/', attempt: 1, recipients: [] })
 const context = { signal: new AbortController().signal, onProgress: () => {} }
 const { inventory } = await driver.capture(context, { id: '20260101_000000_manual', kind: 'manual', attempt: 1 }, sink)
 process.stdout.write(

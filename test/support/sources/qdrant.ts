@@ -1,6 +1,6 @@
 /** Vectors on a stand-in for Qdrant: a collection that an alias leads to, and one without. */
 import type { OpenSample } from '../../../scripts/sources/sample.ts'
-import { canonicalJson, pointOf } from '../../../src/drivers/qdrant/canonical.ts'
+import { canonicalJson, normalizePoint } from '../../../src/drivers/qdrant/canonical.ts'
 import { clientOf, fillRich, leftOn } from '../qdrant.ts'
 import { startQdrantStandIn } from '../stand-ins/qdrant/start.ts'
 
@@ -25,7 +25,7 @@ export const openQdrantSample: OpenSample = async (dir) => {
       const read = async (name: string) => {
         const { exists } = await client.collectionExists(name)
         const { points } = exists ? await client.scroll(name, { limit: 10_000, with_vector: true }) : { points: [] }
-        return points.map((point) => `${name} ${canonicalJson(pointOf(point))}`)
+        return points.map((point) => `${name} ${canonicalJson(normalizePoint(point))}`)
       }
       return (await Promise.all(['memories', 'images'].map(read))).flat().join('\n')
     },

@@ -1,7 +1,7 @@
 /** Starts a stand-in for one server as a process of its own, which its tests can order faults from. */
 import { basename, dirname, join } from 'node:path'
 import { freePort } from '../../../scripts/toolbox/ports.ts'
-import { type Server, serverFolder, startServer } from '../../../scripts/toolbox/server.ts'
+import { type Server, createServerDir, startServer } from '../../../scripts/toolbox/server.ts'
 import type { Fault } from './qdrant/faults.ts'
 
 export interface StandInOptions {
@@ -33,7 +33,7 @@ export interface StandInProgram {
 export async function startStandIn({ name, main, ready, env = {} }: StandInProgram, options: StandInOptions): Promise<StandIn> {
   const port = options.port ?? (await freePort())
   const url = `http://127.0.0.1:${port}`
-  const { dir, remove } = await serverFolder(options.dir, `holdfast-${basename(dirname(main))}-`)
+  const { dir, remove } = await createServerDir(options.dir, `holdfast-${basename(dirname(main))}-`)
   const args = [main, '--dir', dir, '--port', String(port), '--latency', String(options.latencyMs ?? 0)]
   const server = await startServer({
     what: `the stand-in for ${name} on ${url}`,

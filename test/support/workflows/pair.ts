@@ -1,8 +1,8 @@
 /** Activities of a pair that plays its part: east is the primary, west the standby, until a test says otherwise. */
-import type { PairPlan, SiteFacts } from '../../../src/contract/failover.ts'
+import type { FailoverPlan, SiteFacts } from '../../../src/contract/failover.ts'
 import type { Fakes } from './stage.ts'
 
-export const PLAN: PairPlan = {
+export const PLAN: FailoverPlan = {
   group: 'shop',
   epoch: 2,
   from: 'east',
@@ -30,7 +30,7 @@ export const FACTS: SiteFacts = {
   streaming: true,
 }
 
-export function pairFakes(plan: Partial<PairPlan> = {}, own: Fakes = {}): Fakes {
+export function pairFakes(plan: Partial<FailoverPlan> = {}, own: Fakes = {}): Fakes {
   return {
     describeGroup: async () => ({ source: 'shop', sources: ['shop'], slot: 'slot', primary: 'east', sites: { east: 'db1', west: 'db2' } }),
     inspect: async () => FACTS,

@@ -1,7 +1,7 @@
 /** A source whose engine plays its part, and the real activities that copy, look, keep and bring back its points. */
-import { createCopyActivities } from '../../../activities/copies.ts'
-import { createProofActivities } from '../../../activities/proof.ts'
-import { createRecoverActivities } from '../../../activities/recover.ts'
+import { createReplicationActivities } from '../../../activities/copies.ts'
+import { createVerifyActivities } from '../../../activities/proof.ts'
+import { createPitrActivities } from '../../../activities/recover.ts'
 import { createRestoreActivities } from '../../../activities/restore.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { RepositoryDriver, Services } from '../../../activities/services.ts'
@@ -26,11 +26,11 @@ export function pointsSource(places: Pick<Services, 'config' | 'store' | 'catalo
   const driver = playedDriver(restored, log)
   const services = { ...places, repositoryDriver: async () => driver, limits: () => ({}) } as Partial<Services> as Services
   const real = {
-    ...createCopyActivities(services),
-    ...createProofActivities(services),
+    ...createReplicationActivities(services),
+    ...createVerifyActivities(services),
     ...createRetentionActivities(services),
     ...createRestoreActivities(services),
-    ...createRecoverActivities(services),
+    ...createPitrActivities(services),
   }
   const fakes = sourceFakes({ ...failing(real as Fakes), listSources: async () => ['orders'] })
   return { fakes, services, restored, log }

@@ -4,7 +4,7 @@ import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
 import { logicalSource, physicalSource } from '../../../src/config/schema.ts'
 import type { ArchiveExpiry } from '../../../src/contract/results.ts'
-import type { ArchiveKeeping, Finding } from '../../../src/drivers/driver.ts'
+import type { WalRetentionRequest, HealthCheckResult } from '../../../src/drivers/driver.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, proofOf, stranger } from '../../support/catalog.ts'
@@ -30,8 +30,8 @@ const sources = {
 const GONE: ArchiveExpiry = { segments: 3, bytes: 48 }
 
 let store: MemoryStore
-let asked: ArchiveKeeping[]
-let preflight: () => Promise<{ findings: (Finding & { required: boolean })[] }>
+let asked: WalRetentionRequest[]
+let preflight: () => Promise<{ findings: (HealthCheckResult & { required: boolean })[] }>
 beforeEach(async () => {
   store = createMemoryStore()
   asked = []
@@ -40,7 +40,7 @@ beforeEach(async () => {
 })
 
 async function expire(options: { source?: string; leaving?: string[] } = {}): Promise<ArchiveExpiry> {
-  const expireArchive = async (keeping: ArchiveKeeping) => {
+  const expireArchive = async (keeping: WalRetentionRequest) => {
     asked.push(keeping)
     return GONE
   }
@@ -58,7 +58,7 @@ async function prove(source: string, id: string, ok: boolean): Promise<void> {
   const { manifest, digest } = await catalog.readManifest(source, id)
   await catalog.appendProof(proofOf(manifest, digest, { depth: 'full', ok, completedAt: `2026-01-02T03:0${ok ? 5 : 1}:00.000Z` }))
 }
-const idsOf = (points: ArchiveKeeping['points'] = []) => points.map(({ manifest: { source, id } }) => `${source} ${id}`)
+const idsOf = (points: WalRetentionRequest['points'] = []) => points.map(({ manifest: { source, id } }) => `${source} ${id}`)
 
 describe('WAL that may go', () => {
   it('is asked of the archive with the points of every source that shares it, and the longest window', async () => {

@@ -5,12 +5,12 @@ import { mkdtemp, mkdir, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { copyPoint } from '../../../src/catalog/copy.ts'
-import { bringAllNotes, compareCopies } from '../../../src/catalog/copy-notes.ts'
-import { manifestKey, proofsPrefix } from '../../../src/catalog/keys.ts'
+import { replicatePoint } from '../../../src/catalog/copy.ts'
+import { replicateSourceAnnotations, compareReplicas } from '../../../src/catalog/copy-notes.ts'
+import { manifestKey, verificationsPrefix } from '../../../src/catalog/keys.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact, SIGNING, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
@@ -30,7 +30,8 @@ beforeEach(async () => {
 })
 afterEach(() => rm(dir, { recursive: true, force: true }))
 
-const copy = (id = ID, options = {}, to = there, from = here) => copyPoint({ store: from, verifier }, to, { source: 'orders', id }, options)
+const copy = (id = ID, options = {}, to = there, from = here) =>
+  replicatePoint({ store: from, verifier }, to, { source: 'orders', id }, options)
 const path = (store: 'here' | 'there', key: string) => join(dir, store, key)
 
 async function takePoint(id = ID): Promise<Manifest> {
@@ -49,7 +50,7 @@ async function pendingIn(store: Store): Promise<string[]> {
 
 async function contentOf(store: Store): Promise<Record<string, string>> {
   const found: Record<string, string> = {}
-  for (const key of await keysIn(store)) found[key] = (await readAll(store, key)).toString('base64')
+  for (const key of await keysIn(store)) found[key] = (await readObject(store, key)).toString('base64')
   return found
 }
 
@@ -223,15 +224,15 @@ describe('what is said about a point', () => {
     await copy()
     await hold(true, '2026-01-17T00:00:00Z')
     await prove('full', '2026-01-17T01:00:00Z')
-    await bringAllNotes({ store: here, verifier }, there, 'orders')
+    await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: true, good: true }])
     await hold(false, '2026-01-18T00:00:00Z')
     await prove('full', '2026-01-18T01:00:00Z', false)
     await prove('read', '2026-01-18T02:00:00Z', false)
-    expect(await bringAllNotes({ store: here, verifier }, there, 'orders')).toEqual([])
+    expect(await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')).toEqual([])
     expect(await catalogOn(there).listPoints('orders')).toMatchObject([{ held: false, good: false, proof: { depth: 'full', ok: false } }])
     const before = await contentOf(there)
-    await bringAllNotes({ store: here, verifier }, there, 'orders')
+    await replicateSourceAnnotations({ store: here, verifier }, there, 'orders')
     expect(await contentOf(there)).toEqual(before)
   })
 
@@ -239,7 +240,7 @@ describe('what is said about a point', () => {
     await takePoint()
     const { manifest, digest } = await catalogOn(here).readManifest('orders', ID)
     await catalogOn(here, stranger).appendProof(proofOf(manifest, digest))
-    await here.put(`${proofsPrefix('orders', ID)}20250101T000000000Z.json`, await signedElsewhen(), { ifAbsent: true })
+    await here.put(`${verificationsPrefix('orders', ID)}20250101T000000000Z.json`, await signedElsewhen(), { ifAbsent: true })
     const { problems } = await copy()
     expect(problems).toEqual([expect.stringContaining('it is from'), expect.stringContaining('changed after it was signed')])
     expect(await catalogOn(there).proofsOf('orders', ID)).toEqual([])
@@ -249,11 +250,11 @@ describe('what is said about a point', () => {
     await takePoint()
     await prove('full', '2026-01-16T02:00:00Z')
     await copy()
-    expect(await compareCopies(here, there, 'orders')).toMatchObject([{ id: ID, looked: false, notes: [] }])
+    expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: false, notes: [] }])
     await prove('read', '2026-01-16T03:00:00Z', true, there)
-    expect(await compareCopies(here, there, 'orders')).toMatchObject([{ id: ID, looked: true }])
+    expect(await compareReplicas(here, there, 'orders')).toMatchObject([{ id: ID, looked: true }])
     await there.delete(manifestKey('orders', ID))
-    expect(await compareCopies(here, there, 'orders')).toEqual([])
+    expect(await compareReplicas(here, there, 'orders')).toEqual([])
   })
 })
 
@@ -285,8 +286,8 @@ it('the record of a set follows the copies of its points', async () => {
 /** A proof of its own, under the name of another time. */
 async function signedElsewhen(): Promise<Buffer> {
   await prove('full', '2026-01-20T00:00:00Z')
-  const key = `${proofsPrefix('orders', ID)}20260120T000000000Z.json`
-  const bytes = await readAll(here, key)
+  const key = `${verificationsPrefix('orders', ID)}20260120T000000000Z.json`
+  const bytes = await readObject(here, key)
   await here.delete(key)
   return bytes
 }

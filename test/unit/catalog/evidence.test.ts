@@ -1,17 +1,17 @@
 import { beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/catalog/canonical.ts'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
-import type { NewEvidence } from '../../../src/catalog/evidence.ts'
-import { evidencePrefix, numberedKey } from '../../../src/catalog/keys.ts'
+import type { NewAuditRecord } from '../../../src/catalog/evidence.ts'
+import { auditLogPrefix, numberedKey } from '../../../src/catalog/keys.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { catalogOn, signer, stranger } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
 const WRITER = 'worker-1'
-const key = (number: number) => numberedKey(evidencePrefix(WRITER), number)
-const evidence = (run: number, outcome = 'ok'): NewEvidence => ({
+const key = (number: number) => numberedKey(auditLogPrefix(WRITER), number)
+const evidence = (run: number, outcome = 'ok'): NewAuditRecord => ({
   at: '2026-01-02T03:04:05Z',
   workflow: 'failover',
   workflowId: 'failover-orders',
@@ -29,7 +29,7 @@ beforeEach(() => {
 const write = async (count: number) => {
   for (let run = 1; run <= count; run++) await catalog.appendEvidence(WRITER, evidence(run))
 }
-const json = async (number: number) => JSON.parse(String(await readAll(store, key(number)))) as Record<string, unknown>
+const json = async (number: number) => JSON.parse(String(await readObject(store, key(number)))) as Record<string, unknown>
 const problems = async (headsIn?: MemoryStore) => (await catalog.verifyEvidence(WRITER, headsIn)).problems
 
 describe('a chain of evidence', () => {
@@ -79,7 +79,7 @@ describe('a chain of evidence', () => {
     expect(await problems()).toMatchObject([{ key: key(4), problem: expect.stringContaining('3 to 3') }])
     await store.delete(key(1))
     expect((await problems())[0]).toMatchObject({ key: key(2), problem: expect.stringContaining('1 to 1') })
-    store.overwrite(key(3), await readAll(store, key(5)))
+    store.overwrite(key(3), await readObject(store, key(5)))
     expect((await problems()).map((problem) => problem.key)).toContain(key(3))
   })
 

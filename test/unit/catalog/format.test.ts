@@ -8,23 +8,23 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { canonicalBytes } from '../../../src/catalog/canonical.ts'
-import { dataPrefix, manifestKey, parseKey } from '../../../src/catalog/keys.ts'
+import { dataPrefix, manifestKey, parsePointKey } from '../../../src/catalog/keys.ts'
 import {
   manifestSchema,
-  proofSchema,
+  verificationRecordSchema,
   holdSchema,
-  keyNoteSchema,
-  evidenceSchema,
+  keyRotationRecordSchema,
+  auditRecordSchema,
   artifactSchema,
   referenceSchema,
 } from '../../../src/core/records.ts'
 import { setMemberSchema, setRecordSchema } from '../../../src/core/sets.ts'
-import { fileKeyOf, headerFor, readHeader } from '../../../src/pipeline/age-header.ts'
-import { identitiesIn } from '../../../src/pipeline/age-keys.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
+import { unwrapFileKey, buildAgeHeader, readAgeHeader } from '../../../src/pipeline/age-header.ts'
+import { readAgeIdentities } from '../../../src/pipeline/age-keys.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { walRecordSchema } from '../../../src/wal/record.ts'
 import { makeIdentity } from '../../support/age.ts'
@@ -50,7 +50,7 @@ describe('FORMAT.md', () => {
   it('shows how openssl verifies a published manifest, and sees a change', async () => {
     const store = createMemoryStore()
     const manifest = await addPoint(store, ID, { description: 'before "the" migration, with ümlauts\n', tags: ['a/b'] })
-    await writeFile(join(dir, 'manifest.json'), await readAll(store, manifestKey('orders', ID)))
+    await writeFile(join(dir, 'manifest.json'), await readObject(store, manifestKey('orders', ID)))
     expect((await shell('verify', { PUBLIC_KEY: SIGNING.publicKey })).stdout).toMatch('Signature Verified Successfully')
     await writeFile(join(dir, 'manifest.json'), canonicalBytes({ ...signer.sign(manifest), sizeBytes: 1 }))
     await expect(shell('verify', { PUBLIC_KEY: SIGNING.publicKey })).rejects.toMatchObject({ code: 1 })
@@ -83,12 +83,13 @@ describe('FORMAT.md', () => {
     const cluster = await createCluster({ dbname: 'source' })
     try {
       await cluster.query('create table orders as select n, repeat(md5(n::text), 9) as note from generate_series(1, 5000) n', 'source')
-      const sink = createSink({ store, prefix: dataPrefix('orders', ID), attempt: 1, recipients: [old.recipient] })
+      const sink = createArtifactSink({ store, prefix: dataPrefix('orders', ID), attempt: 1, recipients: [old.recipient] })
       const dump = { program: 'pg_dump', args: ['-Fc', '-Z0', '-d', cluster.connection('source')] }
       const artifact = await sink.store({ part: 'database', role: 'database', required: true, stages: [dump] })
-      const fileKey = fileKeyOf(await readHeader(store, artifact.key), await identitiesIn(old.file), artifact.key) ?? Buffer.alloc(0)
-      const headers = [{ key: artifact.key, header: headerFor(fileKey, [next.recipient]).toString() }]
-      await writeFile(join(dir, 'data/database.zst.age'), await readAll(store, artifact.key))
+      const fileKey =
+        unwrapFileKey(await readAgeHeader(store, artifact.key), await readAgeIdentities(old.file), artifact.key) ?? Buffer.alloc(0)
+      const headers = [{ key: artifact.key, header: buildAgeHeader(fileKey, [next.recipient]).toString() }]
+      await writeFile(join(dir, 'data/database.zst.age'), await readObject(store, artifact.key))
       await writeFile(join(dir, 'note.json'), canonicalBytes(signer.sign({ headers })))
       await cluster.query('create database rotated')
       await expect(shell('restore', { DATABASE: cluster.connection('rotated') })).rejects.toMatchObject({
@@ -128,10 +129,10 @@ describe('FORMAT.md', () => {
     const text = await readFile(FORMAT, 'utf8')
     for (const schema of [
       manifestSchema,
-      proofSchema,
+      verificationRecordSchema,
       holdSchema,
-      keyNoteSchema,
-      evidenceSchema,
+      keyRotationRecordSchema,
+      auditRecordSchema,
       artifactSchema,
       referenceSchema,
       setRecordSchema,
@@ -142,7 +143,7 @@ describe('FORMAT.md', () => {
     }
     for (const kind of ['manifest', 'data', 'proof', 'hold', 'keys', 'reservation']) {
       const keys = [...text.matchAll(/^holdfast\/v1\/<source>\/<id>\/(\S+)/gm)].map(
-        ([, rest = '']) => parseKey(`holdfast/v1/orders/${ID}/${rest.replace(/<[^>]+>/g, 'x')}`)?.kind,
+        ([, rest = '']) => parsePointKey(`holdfast/v1/orders/${ID}/${rest.replace(/<[^>]+>/g, 'x')}`)?.kind,
       )
       expect(keys).toContain(kind)
     }

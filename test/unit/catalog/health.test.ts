@@ -3,7 +3,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
-import type { Proof } from '../../../src/core/records.ts'
+import type { VerificationRecord } from '../../../src/core/records.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { addPoint, catalogOn, proofOf } from '../../support/catalog.ts'
 
@@ -22,7 +22,7 @@ beforeEach(async () => {
   store = createMemoryStore()
   for (const id of [OLD, BROKEN, NEWEST]) await addPoint(store, id)
 })
-async function prove(minute: number, id: string, depth: Proof['depth'], ok = true): Promise<void> {
+async function prove(minute: number, id: string, depth: VerificationRecord['depth'], ok = true): Promise<void> {
   const catalog = catalogOn(store)
   const { manifest, digest } = await catalog.readManifest('orders', id)
   const completedAt = new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()

@@ -2,14 +2,14 @@ import { beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/catalog/canonical.ts'
 import { type Catalog, createCatalog } from '../../../src/catalog/catalog.ts'
 import { indexPrefix, manifestKey } from '../../../src/catalog/keys.ts'
-import { createSeen, type Seen } from '../../../src/catalog/survey.ts'
-import { pointId } from '../../../src/core/ids.ts'
+import { createListingCache, type ListingCache } from '../../../src/catalog/survey.ts'
+import { formatPointId } from '../../../src/core/ids.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, proofOf, signer, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore, type FaultyStore } from '../../support/faulty.ts'
 
-const idOf = (number: number) => pointId(new Date(Date.UTC(2025, 0, 1) + number * 60_000), 'scheduled')
+const idOf = (number: number) => formatPointId(new Date(Date.UTC(2025, 0, 1) + number * 60_000), 'scheduled')
 const MANY = 40
 
 let store: MemoryStore
@@ -126,7 +126,7 @@ describe('the index', () => {
     await catalog.rebuildIndex()
     const [key = ''] = await keysIn(store, indexPrefix)
     const truth = await catalog.listPoints()
-    const text = String(await readAll(store, key))
+    const text = String(await readObject(store, key))
     const lies = text.replaceAll('"good":false', '"good":true')
     expect(lies).not.toBe(text)
     for (const bytes of [
@@ -152,12 +152,12 @@ describe('the index', () => {
 })
 
 describe('a process that looks again and again', () => {
-  const look = (seen: Seen) => () => catalog.survey(undefined, seen)
+  const look = (seen: ListingCache) => () => catalog.survey(undefined, seen)
 
   it('reads nothing that has not changed since its last look, with an index and without', async () => {
     for (const count of [3, MANY]) {
       await fill(count)
-      const seen = createSeen()
+      const seen = createListingCache()
       const first = await catalog.survey(undefined, seen)
       expect(first.points).toHaveLength(count)
       expect(await cost(look(seen))).toEqual({ get: 0, list: 2, head: 0, put: 0 })
@@ -167,7 +167,7 @@ describe('a process that looks again and again', () => {
 
   it('reads a new point, and nothing else', async () => {
     await fill(MANY)
-    const seen = createSeen()
+    const seen = createListingCache()
     await catalog.survey(undefined, seen)
     await addPoint(store, idOf(100))
     expect(await cost(look(seen))).toMatchObject({ get: 1, put: 0 })
@@ -176,7 +176,7 @@ describe('a process that looks again and again', () => {
 
   it('notices a planted record and an altered one, tells them at each look, and no longer once they are gone', async () => {
     await fill(MANY)
-    const seen = createSeen()
+    const seen = createListingCache()
     const { digest, manifest } = await catalog.readManifest('orders', idOf(1))
     const proof = await catalog.appendProof(proofOf(manifest, digest, { ok: false }))
     await catalog.survey(undefined, seen)
@@ -187,7 +187,7 @@ describe('a process that looks again and again', () => {
       [altered, '"sizeBytes":100', '"sizeBytes":999'],
       [proof, '"ok":false', '"ok":true '],
     ] as const)
-      store.overwrite(key, Buffer.from(String(await readAll(store, key)).replace(from, to)))
+      store.overwrite(key, Buffer.from(String(await readObject(store, key)).replace(from, to)))
     for (let round = 0; round < 2; round++) {
       const { points, problems } = await catalog.survey(undefined, seen)
       expect(problems.map(({ key }) => key).sort()).toEqual([altered, planted, proof].sort())
@@ -204,7 +204,7 @@ describe('a planted or altered point', () => {
     await addPoint(store, idOf(50), {}, catalogOn(store, stranger))
     store.overwrite(
       manifestKey('orders', idOf(5)),
-      Buffer.from(String(await readAll(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
+      Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
     )
     for (let round = 0; round < 2; round++) {
       const { points, problems } = await catalog.survey()
@@ -230,7 +230,7 @@ describe('a planted or altered point', () => {
     await new Promise((resolve) => setTimeout(resolve, 5))
     store.overwrite(
       manifestKey('orders', idOf(5)),
-      Buffer.from(String(await readAll(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
+      Buffer.from(String(await readObject(store, manifestKey('orders', idOf(5)))).replace('"sizeBytes":100', '"sizeBytes":999')),
     )
     expect((await catalog.survey()).problems).toMatchObject([{ key: manifestKey('orders', idOf(5)) }])
   })

@@ -3,15 +3,15 @@ import { mkdir, mkdtemp, readFile, rename, rm, writeFile } from 'node:fs/promise
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { createCopyActivities } from '../../../activities/copies.ts'
+import { createReplicationActivities } from '../../../activities/copies.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import type { Store } from '../../../src/storage/store.ts'
-import { heldIn } from '../../../src/wal/contents.ts'
+import { listWalFiles } from '../../../src/wal/contents.ts'
 import { pushWal } from '../../../src/wal/push.ts'
-import { removeWal } from '../../../src/wal/remove.ts'
-import { openArchive } from '../../../workers/open-archive.ts'
+import { deleteWalFiles } from '../../../src/wal/remove.ts'
+import { openWalArchive } from '../../../workers/open-archive.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
@@ -45,22 +45,22 @@ function use(copies: unknown[]): void {
 }
 const point = async (repository: string, id: string, index: number, archive = 'pages-2') =>
   addPoint(await store(repository), id, { source: 'pages', inventory: { wal: { archive }, snapshot: { index } } })
-const copyLogs = (to = 'dr') => inActivity(() => createCopyActivities(services).copyLogs({ source: 'pages', to }))
+const copyLogs = (to = 'dr') => inActivity(() => createReplicationActivities(services).copyLogs({ source: 'pages', to }))
 const heldOf = async (repository: string, wanted: string) =>
-  (await heldIn({ archive: 'pages-2', store: await store(repository) })).held.filter(({ name }) => name === wanted)
+  (await listWalFiles({ archive: 'pages-2', store: await store(repository) })).held.filter(({ name }) => name === wanted)
 const removeFrom = async (repository: string, name: string) =>
-  removeWal({ archive: 'pages-2', store: await store(repository) }, await heldOf(repository, name))
+  deleteWalFiles({ archive: 'pages-2', store: await store(repository) }, await heldOf(repository, name))
 async function damage(repository: string, name: string): Promise<void> {
   const [key = ''] = (await heldOf(repository, name)).flatMap(({ objects }) => objects)
   const bytes = await readFile(join(dir, repository, key))
   bytes[bytes.length >> 1] = (bytes[bytes.length >> 1] ?? 0) ^ 1
   await writeFile(join(dir, repository, key), bytes)
 }
-const inDr = async (archive = 'pages-2') => (await heldIn({ archive, store: await store('dr') })).held.map(({ name }) => name)
+const inDr = async (archive = 'pages-2') => (await listWalFiles({ archive, store: await store('dr') })).held.map(({ name }) => name)
 
 describe('the log beside copies', () => {
   it('is asked for where the source has one that is elsewhere, unless it was declined', async () => {
-    const targets = () => createCopyActivities(services).copyTargets({ source: 'pages' })
+    const targets = () => createReplicationActivities(services).copyTargets({ source: 'pages' })
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read', log: true }] })
     use([{ to: 'dr', log: false }])
     expect(await targets()).toEqual({ targets: [{ to: 'dr', verify: 'read' }] })
@@ -166,7 +166,7 @@ describe('the log beside copies', () => {
     expect(last).toBe('11-20.wal')
     await inActivity(() => retention.removeLog({ source: 'pages', archive: 'pages-2', keep: '0s', repository: 'dr', last }))
     expect(await inDr()).toEqual(['21-30.wal'])
-    expect((await heldIn({ archive: 'pages-2', store: await store('logs') })).held).toHaveLength(3)
+    expect((await listWalFiles({ archive: 'pages-2', store: await store('logs') })).held).toHaveLength(3)
   })
 
   it('stays where it was shipped to as long as a copy needs it and lacks it, or nobody can say', async () => {
@@ -208,9 +208,9 @@ describe('the log beside copies', () => {
   it('is to be had from each place that answers, where one is damaged', async () => {
     await point('dr', OLD, 5)
     await copyLogs()
-    const places = async () => (await (await openArchive(services.config, 'pages-2')).places?.())?.map(({ copyIn }) => copyIn)
+    const places = async () => (await (await openWalArchive(services.config, 'pages-2')).places?.())?.map(({ copyIn }) => copyIn)
     expect(await places()).toEqual([undefined, 'dr'])
-    const opened = await openArchive(services.config, 'pages-2')
+    const opened = await openWalArchive(services.config, 'pages-2')
     await rename(join(dir, 'logs'), join(dir, 'gone'))
     expect((await opened.places?.())?.map(({ copyIn }) => copyIn)).toEqual(['dr'])
     use([{ to: 'dr', log: false }])
@@ -222,7 +222,7 @@ describe('the log beside copies', () => {
     await point('dr', OLD, 5)
     await copyLogs()
     const where = async () => {
-      const { store: opened, copyIn } = await openArchive(services.config, 'pages-2')
+      const { store: opened, copyIn } = await openWalArchive(services.config, 'pages-2')
       return [(opened as Store).name, copyIn]
     }
     expect(await where()).toEqual([`folder:${join(dir, 'logs')}`, undefined])
@@ -233,6 +233,6 @@ describe('the log beside copies', () => {
     await rename(join(dir, 'dr'), join(dir, 'dr-gone'))
     expect(await where()).toEqual([`folder:${join(dir, 'logs')}`, undefined])
     await rm(join(dir, 'logs'), { recursive: true })
-    await expect(openArchive(services.config, 'pages-2')).rejects.toMatchObject({ message: expect.stringContaining('logs') })
+    await expect(openWalArchive(services.config, 'pages-2')).rejects.toMatchObject({ message: expect.stringContaining('logs') })
   })
 })

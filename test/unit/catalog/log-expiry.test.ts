@@ -4,11 +4,11 @@ import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
 import { manifestKey } from '../../../src/catalog/keys.ts'
 import { configSchema } from '../../../src/config/schema.ts'
-import type { LogPlan } from '../../../src/core/log-expiry.ts'
+import type { LogPrunePlan } from '../../../src/core/log-expiry.ts'
 import { createDriver } from '../../../src/drivers/raft-cluster/index.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { heldIn } from '../../../src/wal/contents.ts'
-import { parseWalName, placeOf, recordKeyOf } from '../../../src/wal/names.ts'
+import { listWalFiles } from '../../../src/wal/contents.ts'
+import { parseWalName, walFilePrefix, walRecordKey } from '../../../src/wal/names.ts'
 import { inActivity } from '../../support/activity.ts'
 import { addPoint, catalogOn, proofOf, signer, stranger } from '../../support/catalog.ts'
 import { pagesSource } from '../../support/pages.ts'
@@ -50,7 +50,7 @@ async function ship(archive: string, segments: number): Promise<void> {
   for (let n = 0; n < segments; n += 1) {
     now = new Date(Date.now() - (segments - 1 - n) * DAY)
     const name = parseWalName(`${String(n * 10 + 1).padStart(6, '0')}-${String(n * 10 + 10).padStart(6, '0')}.wal`)
-    for (const key of [`${placeOf(archive, name)}try.zst.age`, recordKeyOf(archive, name)])
+    for (const key of [`${walFilePrefix(archive, name)}try.zst.age`, walRecordKey(archive, name)])
       await log.put(key, Buffer.from(key), { ifAbsent: true })
   }
 }
@@ -63,10 +63,11 @@ const services = {
 } as unknown as Services
 const activities = createRetentionActivities(services)
 const request = (archive: string) => ({ source: 'pages', archive, keep: '30d' })
-const plan = (archive = 'pages-2', leaving: string[] = []): Promise<LogPlan> =>
+const plan = (archive = 'pages-2', leaving: string[] = []): Promise<LogPrunePlan> =>
   inActivity(() => activities.planLog({ ...request(archive), leaving }))
 const removeThrough = (last: string, archive = 'pages-2') => inActivity(() => activities.removeLog({ ...request(archive), last }))
-const entries = async (archive = 'pages-2') => (await heldIn({ archive, store: log })).held.map(({ name }) => Number(name.slice(0, 6)))
+const entries = async (archive = 'pages-2') =>
+  (await listWalFiles({ archive, store: log })).held.map(({ name }) => Number(name.slice(0, 6)))
 
 describe('the log of a source', () => {
   it('is looked after where its archive has a rule: the present one, and those of before', async () => {
@@ -186,7 +187,7 @@ describe('the log of a source', () => {
   it('ends at what is locked, and says where', async () => {
     await ship('pages-2', 40)
     await point(NEWEST, 'pages-2', 385)
-    log.locked.add(recordKeyOf('pages-2', parseWalName('000021-000030.wal')))
+    log.locked.add(walRecordKey('pages-2', parseWalName('000021-000030.wal')))
     expect(await removeThrough('000091-000100.wal')).toEqual({ locked: '000021-000030.wal' })
     expect((await entries())[0]).toBe(21)
   })

@@ -1,13 +1,13 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import { canonicalBytes, digestOf } from '../../../src/catalog/canonical.ts'
+import { canonicalBytes, blake3Hex } from '../../../src/catalog/canonical.ts'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { createCatalog } from '../../../src/catalog/catalog.ts'
 import { dataPrefix, manifestKey, reservationKey } from '../../../src/catalog/keys.ts'
-import { checkStored } from '../../../src/catalog/stored.ts'
+import { checkStoredObjects } from '../../../src/catalog/stored.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { catalogOn, addPoint, keysIn, manifestOf, putArtifact, signer, stranger, verifier } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
@@ -32,7 +32,7 @@ describe('a published manifest', () => {
     const read = await catalog.readManifest('orders', ID)
     expect(read).toEqual(published)
     expect(read.manifest).toMatchObject(manifest)
-    expect(read.digest).toBe(digestOf(await readAll(store, KEY)))
+    expect(read.digest).toBe(blake3Hex(await readObject(store, KEY)))
     expect(await store.head(reservationKey('orders', ID))).toBeUndefined()
   })
 
@@ -45,12 +45,12 @@ describe('a published manifest', () => {
 
   it('is not replaced by another run', async () => {
     await catalog.publishManifest(await pointWithArtifact())
-    const before = await readAll(store, KEY)
+    const before = await readObject(store, KEY)
     await expect(catalog.publishManifest(await pointWithArtifact({ runId: 'another' }))).rejects.toMatchObject({
       code: 'STORE_CONFLICT',
       object: KEY,
     })
-    expect(await readAll(store, KEY)).toEqual(before)
+    expect(await readObject(store, KEY)).toEqual(before)
   })
 
   it('survives a lost reply, with retries and without', async () => {
@@ -69,7 +69,7 @@ describe('a published manifest', () => {
   it('is not written over artifacts that are missing, cut or damaged', async () => {
     const manifest = await pointWithArtifact()
     const key = manifest.artifacts[0]?.key ?? ''
-    const body = await readAll(store, key)
+    const body = await readObject(store, key)
     const damaged = Buffer.from(body)
     damaged[0] = (damaged[0] ?? 0) ^ 1
     for (const change of [
@@ -108,7 +108,7 @@ describe('a manifest is refused, naming its key,', () => {
   const refused = (code: string) => expect(catalog.readManifest('orders', ID)).rejects.toMatchObject({ code, object: KEY })
   const altered = async (change: (json: Record<string, unknown>) => unknown) => {
     await addPoint(store, ID)
-    store.overwrite(KEY, Buffer.from(JSON.stringify(change(JSON.parse(String(await readAll(store, KEY)))))))
+    store.overwrite(KEY, Buffer.from(JSON.stringify(change(JSON.parse(String(await readObject(store, KEY)))))))
   }
 
   it('when a field was altered', async () => {
@@ -132,7 +132,7 @@ describe('a manifest is refused, naming its key,', () => {
 
   it('when it is that of another point, however well signed', async () => {
     await addPoint(store, OTHER)
-    store.overwrite(KEY, await readAll(store, manifestKey('orders', OTHER)))
+    store.overwrite(KEY, await readObject(store, manifestKey('orders', OTHER)))
     await refused('INTEGRITY')
   })
 
@@ -144,7 +144,7 @@ describe('a manifest is refused, naming its key,', () => {
 
   it('when it is cut, no JSON or no manifest', async () => {
     await addPoint(store, ID)
-    const whole = await readAll(store, KEY)
+    const whole = await readObject(store, KEY)
     for (const [bytes, code] of [
       [whole.subarray(0, 100), 'INTEGRITY'],
       [Buffer.alloc(0), 'INTEGRITY'],
@@ -170,8 +170,8 @@ it('artifacts that changed places are found by the store’s own checksums', asy
     await putArtifact(store, 'orders', ID, 'two', Buffer.from('22')),
   ]
   const { manifest } = await catalog.publishManifest(manifestOf('orders', ID, parts))
-  expect((await checkStored(store, manifest)).every(({ ok }) => ok)).toBe(true)
+  expect((await checkStoredObjects(store, manifest)).every(({ ok }) => ok)).toBe(true)
   store.overwrite(`${dataPrefix('orders', ID)}one.zst.age`, Buffer.from('22'))
   store.overwrite(`${dataPrefix('orders', ID)}two.zst.age`, Buffer.from('11'))
-  expect((await checkStored(store, manifest)).map(({ ok }) => ok)).toEqual([false, false])
+  expect((await checkStoredObjects(store, manifest)).map(({ ok }) => ok)).toEqual([false, false])
 })

@@ -1,11 +1,11 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import { digestOf } from '../../../src/catalog/canonical.ts'
+import { blake3Hex } from '../../../src/catalog/canonical.ts'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { readGeneration, writeGeneration } from '../../../src/catalog/generations.ts'
-import { holdsPrefix, manifestKey, proofsPrefix } from '../../../src/catalog/keys.ts'
-import type { Hold, Manifest, Proof } from '../../../src/core/records.ts'
+import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/catalog/keys.ts'
+import type { Hold, Manifest, VerificationRecord } from '../../../src/core/records.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, keysIn, proofOf, signer, stranger, verifier } from '../../support/catalog.ts'
 
 const ID = '20251018_214530_manual'
@@ -22,7 +22,7 @@ beforeEach(async () => {
   digest = (await catalog.readManifest('orders', ID)).digest
 })
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 2, 3, minute)).toISOString()
-const prove = (minute: number, depth: Proof['depth'], ok = true) =>
+const prove = (minute: number, depth: VerificationRecord['depth'], ok = true) =>
   catalog.appendProof(proofOf(manifest, digest, { depth, ok, completedAt: at(minute) }))
 const shown = async () => (await catalog.survey('orders')).points.find(({ id }) => id === ID)
 const hold = (minute: number, held: boolean): Hold => ({
@@ -84,7 +84,7 @@ describe('proofs', () => {
   })
 
   it('without a single assertion count for nothing', async () => {
-    const empty = (minute: number, depth: Proof['depth']) =>
+    const empty = (minute: number, depth: VerificationRecord['depth']) =>
       catalog.appendProof(proofOf(manifest, digest, { depth, assertions: [], completedAt: at(minute) }))
     await empty(1, 'full')
     expect((await shown())?.proof).toBeUndefined()
@@ -99,10 +99,10 @@ describe('proofs', () => {
     const [point] = (await catalog.survey()).points
     if (!point) throw new Error('no point')
     const objects: string[] = []
-    for (const prefix of [manifestKey('orders', ID), proofsPrefix('orders', ID)])
+    for (const prefix of [manifestKey('orders', ID), verificationsPrefix('orders', ID)])
       for await (const { key, size } of store.list(prefix)) objects.push(`${key} ${size}`)
     const modified = (await store.head(manifestKey('orders', ID)))?.modified.getTime()
-    const fingerprint = digestOf(Buffer.from([...objects, modified].join('\n'))).slice(0, 32)
+    const fingerprint = blake3Hex(Buffer.from([...objects, modified].join('\n'))).slice(0, 32)
     const summary = { ...point, good: true, proof: { depth: 'read', ok: true, at: at(1) } as const }
     await writeGeneration({ store, signer, verifier }, number + 1, [{ fingerprint, summary }])
     expect(await shown()).toMatchObject({ good: false, proof: { depth: 'full', ok: false } })
@@ -112,7 +112,7 @@ describe('proofs', () => {
     await prove(1, 'list')
     await prove(1, 'full')
     await prove(1, 'list')
-    expect(await keysIn(store, proofsPrefix('orders', ID))).toHaveLength(2)
+    expect(await keysIn(store, verificationsPrefix('orders', ID))).toHaveLength(2)
     expect((await catalog.proofsOf('orders', ID)).map(({ depth }) => depth).sort()).toEqual(['full', 'list'])
   })
 
@@ -120,18 +120,18 @@ describe('proofs', () => {
     await addPoint(store, OTHER)
     const otherDigest = (await catalog.readManifest('orders', OTHER)).digest
     await catalog.appendProof(proofOf({ ...manifest, id: OTHER }, otherDigest))
-    const [moved = ''] = await keysIn(store, proofsPrefix('orders', OTHER))
-    const plant = async (name: string, bytes: Buffer) => store.put(`${proofsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
+    const [moved = ''] = await keysIn(store, verificationsPrefix('orders', OTHER))
+    const plant = async (name: string, bytes: Buffer) => store.put(`${verificationsPrefix('orders', ID)}${name}`, bytes, { ifAbsent: true })
 
     await catalog.appendProof(proofOf(manifest, otherDigest, { completedAt: at(1) }))
-    await plant('20260102T030405678Z.json', await readAll(store, moved))
+    await plant('20260102T030405678Z.json', await readObject(store, moved))
     await catalogOn(store, stranger).appendProof(proofOf(manifest, digest, { completedAt: at(2) }))
-    await plant('20990101T000000000Z.json', await readAll(store, `${proofsPrefix('orders', ID)}20260102T030100000Z.json`))
+    await plant('20990101T000000000Z.json', await readObject(store, `${verificationsPrefix('orders', ID)}20260102T030100000Z.json`))
 
     const { points, problems } = await catalog.survey('orders')
     expect(points.find(({ id }) => id === ID)).toMatchObject({ good: false })
     expect(problems.map(({ code }) => code).sort()).toEqual(['INTEGRITY', 'INTEGRITY', 'INTEGRITY', 'SIGNATURE_INVALID'])
-    expect(problems.every(({ key, message }) => key.startsWith(proofsPrefix('orders', ID)) && message.includes(key))).toBe(true)
+    expect(problems.every(({ key, message }) => key.startsWith(verificationsPrefix('orders', ID)) && message.includes(key))).toBe(true)
     await expect(catalog.proofsOf('orders', ID)).rejects.toMatchObject({ object: expect.stringContaining('/proofs/') })
   })
 
@@ -157,7 +157,7 @@ describe('holds', () => {
     await addPoint(store, OTHER)
     const key = await catalog.addHold({ ...hold(1, true), id: OTHER })
     const moved = key.replace(OTHER, ID)
-    await store.put(moved, await readAll(store, key), { ifAbsent: true })
+    await store.put(moved, await readObject(store, key), { ifAbsent: true })
     expect(await shown()).toMatchObject({ held: false })
     expect((await catalog.survey()).problems).toMatchObject([{ key: moved, code: 'INTEGRITY' }])
   })
@@ -166,7 +166,7 @@ describe('holds', () => {
     await catalog.addHold(hold(1, false))
     await catalog.addHold(hold(2, true))
     const [release = ''] = await keysIn(store, holdsPrefix('orders', ID))
-    await store.put(`${holdsPrefix('orders', ID)}20990101T000000000Z.json`, await readAll(store, release), { ifAbsent: true })
+    await store.put(`${holdsPrefix('orders', ID)}20990101T000000000Z.json`, await readObject(store, release), { ifAbsent: true })
     await catalogOn(store, stranger).addHold(hold(3, false))
     expect(await shown()).toMatchObject({ held: true })
     expect((await catalog.survey()).problems).toHaveLength(2)

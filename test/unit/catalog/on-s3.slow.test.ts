@@ -4,15 +4,15 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import { copyPoint } from '../../../src/catalog/copy.ts'
+import { replicatePoint } from '../../../src/catalog/copy.ts'
 import { manifestKey } from '../../../src/catalog/keys.ts'
 import { repositorySchema } from '../../../src/config/schema/repositories.ts'
-import { pointId } from '../../../src/core/ids.ts'
+import { formatPointId } from '../../../src/core/ids.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import { initRepository } from '../../../src/storage/init-repository.ts'
 import { openStore } from '../../../src/storage/open.ts'
 import { createS3Store } from '../../../src/storage/s3.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, keysIn, manifestOf, proofOf, putArtifact, verifier } from '../../support/catalog.ts'
 import { createFaultyStore } from '../../support/faulty.ts'
 
@@ -43,7 +43,7 @@ afterAll(async () => {
 
 it('a point goes its whole way: reserved, published, listed, proved, held, deleted', async () => {
   const catalog = catalogOn(store)
-  const ids = Array.from({ length: 20 }, (_, number) => pointId(new Date(Date.UTC(2025, 0, 1, number)), 'scheduled'))
+  const ids = Array.from({ length: 20 }, (_, number) => formatPointId(new Date(Date.UTC(2025, 0, 1, number)), 'scheduled'))
   for (const id of ids) await addPoint(store, id, {}, catalog)
   expect((await catalog.listPoints('orders')).map(({ id }) => id)).toEqual(ids)
 
@@ -65,7 +65,7 @@ it('a point goes its whole way: reserved, published, listed, proved, held, delet
   await expect(catalog.deletePoint('orders', id)).rejects.toMatchObject({ code: 'POINT_PROTECTED' })
 
   const key = manifestKey('orders', ids[1] ?? '')
-  await store.put(key, Buffer.from(String(await readAll(store, key)).replace('"sizeBytes":100', '"sizeBytes":10')), { ifAbsent: false })
+  await store.put(key, Buffer.from(String(await readObject(store, key)).replace('"sizeBytes":100', '"sizeBytes":10')), { ifAbsent: false })
   expect(await catalog.survey()).toMatchObject({ problems: [{ key, code: 'SIGNATURE_INVALID' }] })
 
   expect(await catalog.deletePoint('orders', ids[2] ?? '')).toMatchObject({ locked: [] })
@@ -113,7 +113,7 @@ describe('copies', () => {
     return store
   }
 
-  const copy = (from: Store, to: Store) => copyPoint({ store: from, verifier }, to, { source: 'orders', id: ID })
+  const copy = (from: Store, to: Store) => replicatePoint({ store: from, verifier }, to, { source: 'orders', id: ID })
 
   it('a point goes from S3 to a folder and from there into another bucket, and stays what it was', async () => {
     const [hot, folder, dr] = [await bucket('backups-hot'), await createFolderStore(dir), await bucket('backups-dr')]
@@ -124,7 +124,7 @@ describe('copies', () => {
     for (const store of [folder, dr]) {
       expect(await keysIn(store, 'holdfast/v1/orders/')).toEqual(await keysIn(hot, 'holdfast/v1/orders/'))
       for (const key of await keysIn(hot, 'holdfast/v1/orders/'))
-        expect((await readAll(store, key)).equals(await readAll(hot, key))).toBe(true)
+        expect((await readObject(store, key)).equals(await readObject(hot, key))).toBe(true)
     }
     expect((await dr.head(artifacts[1]?.key ?? ''))?.crc32).toBe(artifacts[1]?.storeChecksum?.value)
   })
@@ -132,7 +132,7 @@ describe('copies', () => {
   it('what a killed try left in a bucket is believed by its checksum, and not read again', async () => {
     const [folder, late] = [await createFolderStore(dir), await bucket('backups-late')]
     const { artifacts } = (await catalogOn(folder).readManifest('orders', ID)).manifest
-    for (const { key } of artifacts) await late.put(key, await readAll(folder, key), { ifAbsent: true })
+    for (const { key } of artifacts) await late.put(key, await readObject(folder, key), { ifAbsent: true })
     await late.put(artifacts[0]?.key ?? '', Buffer.alloc(artifacts[0]?.storedBytes ?? 0), { ifAbsent: false })
     const watched = createFaultyStore(late)
     expect(await copy(folder, watched)).toMatchObject({ objects: 1 })

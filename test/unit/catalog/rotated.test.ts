@@ -5,15 +5,15 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { dataPrefix, rotationsPrefix } from '../../../src/catalog/keys.ts'
-import { openFor, ownEncrypted } from '../../../src/catalog/rotated.ts'
-import type { Artifact, KeyNote, Manifest } from '../../../src/core/records.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { fileKeyOf, headerFor, readHeader } from '../../../src/pipeline/age-header.ts'
-import { identitiesIn } from '../../../src/pipeline/age-keys.ts'
-import { createSource } from '../../../src/pipeline/read.ts'
-import { readBack } from '../../../src/pipeline/read-back.ts'
+import { listPointRecipients, listOwnEncryptedArtifacts } from '../../../src/catalog/rotated.ts'
+import type { Artifact, KeyRotationRecord, Manifest } from '../../../src/core/records.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { unwrapFileKey, buildAgeHeader, readAgeHeader } from '../../../src/pipeline/age-header.ts'
+import { readAgeIdentities } from '../../../src/pipeline/age-keys.ts'
+import { createArtifactSource } from '../../../src/pipeline/read.ts'
+import { readAndDiscardArtifact } from '../../../src/pipeline/read-back.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 import { catalogOn, keysIn, manifestOf, stranger } from '../../support/catalog.ts'
 
@@ -44,20 +44,20 @@ beforeEach(async () => {
 })
 
 async function stored(id: string, part: string): Promise<Artifact> {
-  const sink = createSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [old.recipient] })
+  const sink = createArtifactSink({ store, prefix: dataPrefix('orders', id), attempt: 1, recipients: [old.recipient] })
   return sink.storeBytes({ part, role: part, required: true, bytes: Buffer.from(TEXT) })
 }
 
-async function noteFor(recipients: string[], at = '2026-01-02T03:04:05.678Z', from = artifact): Promise<KeyNote> {
-  const fileKey = fileKeyOf(await readHeader(store, from.key), await identitiesIn(old.file), from.key)
+async function noteFor(recipients: string[], at = '2026-01-02T03:04:05.678Z', from = artifact): Promise<KeyRotationRecord> {
+  const fileKey = unwrapFileKey(await readAgeHeader(store, from.key), await readAgeIdentities(old.file), from.key)
   if (!fileKey) throw new Error('not opened')
-  const headers = [{ key: from.key, header: headerFor(fileKey, recipients).toString() }]
+  const headers = [{ key: from.key, header: buildAgeHeader(fileKey, recipients).toString() }]
   return { format: 'holdfast/v1', type: 'keys', source: 'orders', id: ID, at, recipients, headers, workflowId: 'rotate', runId: 'run' }
 }
 
 /** What somebody with this identity reads. */
 async function readBy({ file }: Identity, wanted = artifact): Promise<string> {
-  const source = createSource({ store, identityFile: file, headersOf: catalog.headers() })
+  const source = createArtifactSource({ store, identityFile: file, headersOf: catalog.headers() })
   const chunks: Buffer[] = []
   for await (const chunk of await source.read(wanted)) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString()
@@ -78,13 +78,13 @@ describe('a note of keys', () => {
     await catalog.addKeys(await noteFor([other.recipient], '2026-02-02T03:04:05.678Z'))
     expect(await readBy(next)).toBe(TEXT)
     expect(await readBy(other)).toBe(TEXT)
-    expect(openFor(manifest, await catalog.keysOf('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
+    expect(listPointRecipients(manifest, await catalog.keysOf('orders', ID))).toEqual([old.recipient, next.recipient, other.recipient])
   })
 
   it('opens the objects that a later point shares, for it as well', async () => {
     const own = await stored(CHILD, 'added')
     const child = manifestOf('orders', CHILD, [artifact, own], { parents: [ID] })
-    expect(ownEncrypted(child)).toEqual([own])
+    expect(listOwnEncryptedArtifacts(child)).toEqual([own])
     await catalog.addKeys(await noteFor([next.recipient]))
     expect(await readBy(next, child.artifacts[0])).toBe(TEXT)
     await expect(readBy(next, own)).rejects.toMatchObject({ code: 'KEY_WRONG', object: own.key })
@@ -92,12 +92,12 @@ describe('a note of keys', () => {
 
   it('changes nothing about damage: what is stored is compared with the manifest all the same', async () => {
     await catalog.addKeys(await noteFor([next.recipient]))
-    await readBack(store, artifact, { identityFile: next.file, headersOf: catalog.headers() })
-    const body = Buffer.from(await readAll(store, artifact.key))
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf: catalog.headers() })
+    const body = Buffer.from(await readObject(store, artifact.key))
     body[body.length - 20] = (body[body.length - 20] as number) ^ 1
     store.overwrite(artifact.key, body)
     const unseen = { ...store, head: async (key: string) => ({ key, size: artifact.storedBytes, modified: new Date() }) }
-    const reading = readBack(unseen, artifact, { identityFile: next.file, headersOf: catalog.headers() })
+    const reading = readAndDiscardArtifact(unseen, artifact, { identityFile: next.file, headersOf: catalog.headers() })
     await expect(reading).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })
 
@@ -111,10 +111,10 @@ describe('a note of keys', () => {
     const counting = { ...store, get: log }
     const headersOf = catalogOn(counting).headers()
     const notes = () => asked.filter((key) => key.startsWith(rotationsPrefix('orders', ID))).length
-    await readBack(store, artifact, { identityFile: old.file, headersOf })
+    await readAndDiscardArtifact(store, artifact, { identityFile: old.file, headersOf })
     expect(notes()).toBe(0)
-    await readBack(store, artifact, { identityFile: next.file, headersOf })
-    await readBack(store, artifact, { identityFile: next.file, headersOf })
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf })
+    await readAndDiscardArtifact(store, artifact, { identityFile: next.file, headersOf })
     expect(notes()).toBe(1)
   })
 
@@ -163,4 +163,4 @@ describe('what becomes of a point', () => {
   })
 })
 
-const text = async (key: string): Promise<string> => (await readAll(store, key)).toString()
+const text = async (key: string): Promise<string> => (await readObject(store, key)).toString()

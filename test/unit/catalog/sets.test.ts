@@ -1,8 +1,8 @@
 import { expect, it } from 'vitest'
-import { setId } from '../../../src/catalog/sets.ts'
+import { formatSetId } from '../../../src/catalog/sets.ts'
 import type { SetRecord } from '../../../src/core/sets.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { addPoint, catalogOn, stranger } from '../../support/catalog.ts'
 
 const at = (day: number) => `2025-10-${day}T21:45:30.000Z`
@@ -10,7 +10,7 @@ const record = (day: number, more: Partial<SetRecord> = {}): SetRecord => ({
   format: 'holdfast/v1',
   type: 'set',
   set: 'everything',
-  id: setId(more.set ?? 'everything', new Date(at(day))),
+  id: formatSetId(more.set ?? 'everything', new Date(at(day))),
   createdAt: at(day),
   completedAt: at(day),
   complete: true,
@@ -46,6 +46,6 @@ it('a record that a stranger signed, or that was moved, is not taken for one', a
   const moved = createMemoryStore()
   await catalogOn(moved).publishSet(record(18))
   const key = 'holdfast/v1/sets/20251018_214530_everything.json'
-  await moved.put(key.replace('1018', '1020'), await readAll(moved, key), { ifAbsent: true })
+  await moved.put(key.replace('1018', '1020'), await readObject(moved, key), { ifAbsent: true })
   await expect(catalogOn(moved).listSets()).rejects.toMatchObject({ code: 'INTEGRITY' })
 })

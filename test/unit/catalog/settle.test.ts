@@ -1,8 +1,8 @@
 import { beforeEach, expect, it } from 'vitest'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/catalog/keys.ts'
-import { stage } from '../../../src/catalog/staged.ts'
-import type { Staged } from '../../../src/catalog/staged.ts'
+import { writeStagedBackup } from '../../../src/catalog/staged.ts'
+import type { StagedBackup } from '../../../src/catalog/staged.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
 
@@ -28,7 +28,7 @@ async function leave(attempt: number): Promise<void> {
   const key = `${dataPrefix('orders', ID)}database.${attempt}.zst.age`
   await store.put(key, Buffer.from('of another try'), { ifAbsent: false })
   await store.startUpload(`${key}.more`)
-  await stage(store, { source: 'orders', id: ID, attempt }, { artifacts: [] } as unknown as Staged)
+  await writeStagedBackup(store, { source: 'orders', id: ID, attempt }, { artifacts: [] } as unknown as StagedBackup)
 }
 
 async function publish(): Promise<string[]> {

@@ -1,13 +1,13 @@
 /** Retention and the shrink guard through the real activities, on a repository in memory. */
 import { afterEach, describe, expect, it, vi } from 'vitest'
-import { createFindPoint } from '../../../activities/find-point.ts'
+import { createPointSelectionActivities } from '../../../activities/find-point.ts'
 import { createPublishActivities } from '../../../activities/publish.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
-import { type Staged, stage } from '../../../src/catalog/staged.ts'
+import { type StagedBackup, writeStagedBackup } from '../../../src/catalog/staged.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { PointKind } from '../../../src/core/ids.ts'
-import { statusOf } from '../../../src/state/source-status.ts'
+import { computeSourceStatus } from '../../../src/state/source-status.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { inActivity } from '../../support/activity.ts'
 import { catalogOn, proofOf, putArtifact } from '../../support/catalog.ts'
@@ -15,7 +15,7 @@ import { catalogOn, proofOf, putArtifact } from '../../support/catalog.ts'
 const source = 'orders'
 afterEach(() => void vi.useRealTimers())
 
-interface BackupOptions extends Partial<Staged> {
+interface BackupOptions extends Partial<StagedBackup> {
   kind?: PointKind
   hoursLater?: number
   passes?: boolean
@@ -43,7 +43,7 @@ function openRepository(settings: object = {}) {
     const place = { source, id: await catalog.reserveId(source, kind, new Date()), attempt: 1 }
     const artifacts = [await putArtifact(store, source, place.id)]
     const staged = { artifacts, consistency: { time }, counts: { keys }, sizeBytes: 100, fileCount: 1, warnings: [], versions: {} }
-    const digest = await stage(store, place, { ...staged, startedAt: time, ...captured })
+    const digest = await writeStagedBackup(store, place, { ...staged, startedAt: time, ...captured })
     const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
     await inActivity(() => createPublishActivities(services).publish(input))
     const published = await catalog.readManifest(source, place.id)
@@ -56,10 +56,10 @@ function openRepository(settings: object = {}) {
     retention,
     request,
     accept: (id: string) => retention.holdPoint({ ...request(id), acceptShrink: true }),
-    latest: () => inActivity(() => createFindPoint(services).resolvePoint({ source, recoveryPoint: 'latest', sound: true })),
+    latest: () => inActivity(() => createPointSelectionActivities(services).resolvePoint({ source, recoveryPoint: 'latest', sound: true })),
     ids: async () => (await points()).map(({ id }) => id),
     held: async () => (await points()).filter(({ held }) => held).map(({ id }) => id),
-    shrink: async () => statusOf(source, await points()).shrink,
+    shrink: async () => computeSourceStatus(source, await points()).shrink,
   }
 }
 

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/catalog/canonical.ts'
-import { createSigner, createVerifier, generateSigningKey, publicKeyOfPem } from '../../../src/catalog/signing.ts'
+import { createSigner, createVerifier, generateSigningKey, derivePublicKey } from '../../../src/catalog/signing.ts'
 import { signer, SIGNING, stranger, verifier } from '../../support/catalog.ts'
 
 const record = { type: 'thing', b: [1, 2.5, { z: null, a: 'ü "quoted" \n' }], a: true }
@@ -44,7 +44,7 @@ describe('a signature', () => {
 
   it('tells the public key of a private one', () => {
     const made = generateSigningKey()
-    expect(publicKeyOfPem(made.privateKeyPem, { keyId: 'k' })).toBe(made.publicKey)
+    expect(derivePublicKey(made.privateKeyPem, { keyId: 'k' })).toBe(made.publicKey)
     expect(Buffer.from(made.publicKey, 'base64')).toHaveLength(32)
   })
 })

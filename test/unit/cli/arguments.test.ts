@@ -2,7 +2,7 @@ import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
-import { cliPage } from '../../../scripts/cli-reference.ts'
+import { renderCliReference } from '../../../scripts/cli-reference.ts'
 import { createProgram, EXIT_MEANINGS } from '../../../src/cli/program.ts'
 import { WORKFLOWS } from '../../../src/contract/inputs.ts'
 import { UPDATES } from '../../../src/contract/messages.ts'
@@ -32,7 +32,7 @@ describe('--help', () => {
   })
 
   it('is what docs/cli.md says: else run node scripts/cli-reference.ts', () => {
-    expect(readFileSync(new URL('../../../docs/cli.md', import.meta.url), 'utf8')).toBe(cliPage())
+    expect(readFileSync(new URL('../../../docs/cli.md', import.meta.url), 'utf8')).toBe(renderCliReference())
   })
 
   it('has a verb for every update', () => {

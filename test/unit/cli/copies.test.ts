@@ -4,13 +4,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { createProgram } from '../../../src/cli/program.ts'
-import { pointId } from '../../../src/core/ids.ts'
+import { formatPointId } from '../../../src/core/ids.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import { openServices } from '../../../workers/services.ts'
 import { addPoint, catalogOn, proofOf, SIGNING } from '../../support/catalog.ts'
 import { catchStreams, holdfast } from './support.ts'
 
-const daysAgo = (days: number) => pointId(new Date(Date.now() - days * 86_400_000), 'manual')
+const daysAgo = (days: number) => formatPointId(new Date(Date.now() - days * 86_400_000), 'manual')
 const [OLD, YOUNG] = [daysAgo(100), daysAgo(1)]
 
 let dir: string

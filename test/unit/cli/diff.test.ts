@@ -9,7 +9,7 @@ import { dataPrefix } from '../../../src/catalog/keys.ts'
 import { generateSigningKey } from '../../../src/catalog/signing.ts'
 import { createProgram } from '../../../src/cli/program.ts'
 import { loadConfig } from '../../../src/config/load.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
 import { openServices } from '../../../workers/services.ts'
 import { contextFor } from '../../conformance/driver.ts'
 import { makeIdentity } from '../../support/age.ts'
@@ -50,7 +50,12 @@ beforeAll(async () => {
   const services = openServices(await loadConfig(configFile))
   const driver = await services.driver('conf')
   const request = { id: ID, kind: 'manual' as const, attempt: 1 }
-  const sink = createSink({ store: await services.store('hot'), prefix: dataPrefix('conf', ID), attempt: 1, recipients: [recipient] })
+  const sink = createArtifactSink({
+    store: await services.store('hot'),
+    prefix: dataPrefix('conf', ID),
+    attempt: 1,
+    recipients: [recipient],
+  })
   const captured = await driver.capture(contextFor(), request, sink)
   const manifest = { ...manifestOf('files', request, captured, {}), source: 'conf' }
   await (await services.catalog('hot')).publishManifest(manifest)

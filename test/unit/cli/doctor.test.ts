@@ -3,14 +3,14 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { generateSigningKey } from '../../../src/catalog/signing.ts'
-import { examineConfig, examineSecrets } from '../../../src/cli/doctor/config.ts'
-import { collect, type DoctorFinding, report } from '../../../src/cli/doctor/finding.ts'
-import { examineRepositories } from '../../../src/cli/doctor/repositories.ts'
-import { examineSources } from '../../../src/cli/doctor/sources.ts'
-import { clockOffset } from '../../../src/cli/doctor/servers.ts'
-import { queuesOf } from '../../../src/state/queues.ts'
-import { tlsOfPostgres, tlsOfTemporal, tlsOfUrl } from '../../../src/cli/doctor/tls.ts'
-import { examineTools, toolsOf } from '../../../src/cli/doctor/tools.ts'
+import { checkConfig, checkSecrets } from '../../../src/cli/doctor/config.ts'
+import { createDoctorRecorder, type DoctorCheck, formatDoctorReport } from '../../../src/cli/doctor/finding.ts'
+import { checkRepositories } from '../../../src/cli/doctor/repositories.ts'
+import { checkSources } from '../../../src/cli/doctor/sources.ts'
+import { checkClockOffset } from '../../../src/cli/doctor/servers.ts'
+import { listRequiredQueues } from '../../../src/state/queues.ts'
+import { checkPostgresTls, checkTemporalTls, checkUrlTls } from '../../../src/cli/doctor/tls.ts'
+import { checkTools, listRequiredTools } from '../../../src/cli/doctor/tools.ts'
 import { redisSource } from '../../../src/drivers/redis/config.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
@@ -41,18 +41,18 @@ sources:
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
 async function findings(
-  examine: (config: Config, into: ReturnType<typeof collect>) => Promise<void>,
+  examine: (config: Config, into: ReturnType<typeof createDoctorRecorder>) => Promise<void>,
   of = config,
-): Promise<DoctorFinding[]> {
-  const into = collect('config')
+): Promise<DoctorCheck[]> {
+  const into = createDoctorRecorder('config')
   await examine(of, into)
   return into.all
 }
-const ill = (all: DoctorFinding[]) => all.filter(({ ok }) => !ok)
+const ill = (all: DoctorCheck[]) => all.filter(({ ok }) => !ok)
 
 describe('doctor on keys', () => {
   it('is content with keys that fit', async () => {
-    expect(ill(await findings(examineConfig))).toEqual([])
+    expect(ill(await findings(checkConfig))).toEqual([])
   })
 
   it('finds a signing key of another id, an identity of nobody, and a key that every user can read', async () => {
@@ -63,7 +63,7 @@ describe('doctor on keys', () => {
     }
     await chmod(join(dir, 'signing.pem'), 0o644)
     try {
-      const all = ill(await findings(examineConfig, other))
+      const all = ill(await findings(checkConfig, other))
       expect(all.map(({ object, name }) => `${object} ${name}`)).toEqual([
         'signing private key',
         'signing file mode',
@@ -79,7 +79,7 @@ describe('doctor on keys', () => {
   it('finds recipients that age does not encrypt for, and names none in full', async () => {
     const pq = `age1pq1${'q'.repeat(1900)}`
     const encryption = { ...config.encryption, recipients: [...config.encryption.recipients, pq] }
-    const all = ill(await findings(examineConfig, { ...config, encryption }))
+    const all = ill(await findings(checkConfig, { ...config, encryption }))
     expect(all[0]).toMatchObject({ object: 'encryption', name: 'recipients' })
     expect(all.map(({ detail }) => detail).join()).not.toContain(pq)
   })
@@ -87,7 +87,7 @@ describe('doctor on keys', () => {
   it('names the runs of the coming year that a clock change moves', async () => {
     const schedules = { logical: { calendar: 'daily 02:30', timezone: 'Europe/Berlin', retention: [] } }
     const orders = { ...config.sources['orders'], schedules } as unknown as Config['sources'][string]
-    const all = await findings(examineConfig, { ...config, sources: { orders } })
+    const all = await findings(checkConfig, { ...config, sources: { orders } })
     const said = all.filter(({ name }) => name === 'clock change').map(({ object, ok, detail }) => `${object} ${ok} ${detail.slice(11)}`)
     expect(said.sort()).toEqual([
       'orders/logical true 02:30 comes twice in Europe/Berlin: it runs once, at 03:30',
@@ -96,7 +96,7 @@ describe('doctor on keys', () => {
   })
 
   it('finds a key that is not there', async () => {
-    const all = ill(await findings(examineConfig, { ...config, encryption: { ...config.encryption, identityFile: '/nowhere/identity' } }))
+    const all = ill(await findings(checkConfig, { ...config, encryption: { ...config.encryption, identityFile: '/nowhere/identity' } }))
     expect(all).toMatchObject([
       {
         object: 'encryption',
@@ -108,7 +108,7 @@ describe('doctor on keys', () => {
 
   it('names a signing key that is none by its id and its file', async () => {
     const privateKeyFile = join(dir, 'dsn')
-    const all = ill(await findings(examineConfig, { ...config, signing: { ...config.signing, privateKeyFile } }))
+    const all = ill(await findings(checkConfig, { ...config, signing: { ...config.signing, privateKeyFile } }))
     expect(all).toMatchObject([
       { name: 'private key', detail: expect.stringContaining(`the private signing key "k" in ${privateKeyFile} is not an ed25519 key`) },
     ])
@@ -122,7 +122,7 @@ describe('doctor on a log', () => {
     const services = { driver: async () => Promise.reject(new Error('not asked here')) } as never
     const of = (wal: object) => parseConfig(JSON.stringify({ ...config, archives, sources: { pages: { ...pages, wal } } }), 'x')
     const about = async (wal: object) =>
-      (await findings((shown, into) => examineSources(shown, into, services), of(wal)))
+      (await findings((shown, into) => checkSources(shown, into, services), of(wal)))
         .filter(({ name }) => name === 'keep')
         .map(({ object, ok }) => [object, ok])
     expect(await about({ archive: 'now' })).toEqual([
@@ -139,7 +139,7 @@ describe('doctor on a log', () => {
 
 describe('doctor on secrets', () => {
   it('looks up every reference, warns of a password in the configuration, and shows none', async () => {
-    const all = await findings(examineSecrets)
+    const all = await findings(checkSecrets)
     expect(all.map(({ object, name, ok }) => [object, name, ok])).toEqual([
       ['sources.orders.connection', 'reference', true],
       ['sources.cluster.connection', 'literal', false],
@@ -149,7 +149,7 @@ describe('doctor on secrets', () => {
 
   it('warns of an API key in the configuration', async () => {
     const vectors = { driver: 'qdrant', url: 'http://127.0.0.1:6333', repository: 'hot', apiKey: 'hunter2' }
-    const all = ill(await findings(examineSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
+    const all = ill(await findings(checkSecrets, parseConfig(JSON.stringify({ ...config, sources: { vectors } }), 'x')))
     expect(all).toMatchObject([{ object: 'sources.vectors.apiKey', name: 'literal' }])
     expect(JSON.stringify(all)).not.toContain('hunter2')
   })
@@ -164,7 +164,7 @@ describe('doctor on secrets', () => {
       streams: { driver: 'nats', servers: ['nats://one:4222'], nkeySeed: 'hunter2', repository: 'hot' },
       graph: { driver: 'redis', url: 'redis://:hunter2@graph:6379', repository: 'hot' },
     }
-    const all = ill(await findings(examineSecrets, parseConfig(JSON.stringify({ ...config, sources }), 'x')))
+    const all = ill(await findings(checkSecrets, parseConfig(JSON.stringify({ ...config, sources }), 'x')))
     expect(all.map(({ object }) => object)).toEqual([
       'sources.secrets.token',
       'sources.secrets.scratch.restoredToken',
@@ -180,7 +180,7 @@ describe('doctor on secrets', () => {
       JSON.stringify({ ...config, sources: { orders: { ...config.sources['orders'], connection: '${env:HOLDFAST_NO_SUCH_THING}' } } }),
       'x',
     )
-    expect(ill(await findings(examineSecrets, lost))).toMatchObject([
+    expect(ill(await findings(checkSecrets, lost))).toMatchObject([
       { detail: expect.stringContaining('SECRET_MISSING'), next: expect.stringContaining('HOLDFAST_NO_SUCH_THING') },
     ])
   })
@@ -188,17 +188,17 @@ describe('doctor on secrets', () => {
 
 describe('doctor on the rest', () => {
   it('asks for the tools that this configuration needs, and no others', async () => {
-    const programs = toolsOf(config, '/usr/lib/postgresql/15/bin').map(({ program }) => program)
+    const programs = listRequiredTools(config, '/usr/lib/postgresql/15/bin').map(({ program }) => program)
     expect(programs).toEqual(expect.arrayContaining(['age', 'zstd', 'pgbackrest', '/usr/lib/postgresql/15/bin/pg_dump']))
     expect(programs).not.toContain('nsupdate')
     expect(programs).not.toContain('ssh')
     const far: Config = { ...config, repositories: { far: { type: 'ssh', host: 'vault', path: '/srv' } } }
-    expect(toolsOf(far).map(({ program }) => program)).toContain('ssh')
+    expect(listRequiredTools(far).map(({ program }) => program)).toContain('ssh')
     const cache = redisSource.parse({ driver: 'redis', url: 'redis://cache', repository: 'hot', programs: { checkRdb: '/opt/check' } })
-    const ofCache = toolsOf({ ...config, sources: { cache } }).map(({ program }) => program)
+    const ofCache = listRequiredTools({ ...config, sources: { cache } }).map(({ program }) => program)
     expect(ofCache).toEqual(expect.arrayContaining(['redis-server', 'redis-cli', '/opt/check']))
     const missing = { ...config, sources: { orders: { ...config.sources['orders'], binDir: '/nowhere' } } } as Config
-    expect(ill(await findings(examineTools, missing))).toContainEqual(
+    expect(ill(await findings(checkTools, missing))).toContainEqual(
       expect.objectContaining({ object: '/nowhere/pg_dump', detail: expect.stringContaining('TOOL_MISSING') }),
     )
   })
@@ -209,13 +209,13 @@ describe('doctor on the rest', () => {
       `${away}\nencryption: { recipients: [age1x] }\nsigning: { keyId: k, publicKeys: { k: k } }\nsources: {}`,
       'x',
     )
-    expect(ill(await findings(examineRepositories, { ...config, repositories }))).toMatchObject([
+    expect(ill(await findings(checkRepositories, { ...config, repositories }))).toMatchObject([
       { object: 'gone', name: 'reachable', detail: expect.stringContaining('STORE_UNREACHABLE') },
     ])
   })
 
   it('knows every queue that a run needs, and how to start its worker', () => {
-    expect(queuesOf(config)).toEqual([
+    expect(listRequiredQueues(config)).toEqual([
       { queue: 'holdfast', roles: 'control' },
       { queue: 'holdfast-data', roles: 'data' },
       { queue: 'holdfast-host-db1', roles: 'host:db1' },
@@ -227,7 +227,7 @@ describe('doctor on the rest', () => {
       into.guard('it', 'check', () => Promise.reject(new HoldfastError('BUSY', 'held', { next: 'wait' }))),
     )
     expect(all).toEqual([{ area: 'config', object: 'it', name: 'check', ok: false, detail: 'BUSY: held', next: 'wait' }])
-    expect(report(all)).toEqual(['WARN config it: check: BUSY: held', '     next: wait', '1 of 1 checks need attention'])
+    expect(formatDoctorReport(all)).toEqual(['WARN config it: check: BUSY: held', '     next: wait', '1 of 1 checks need attention'])
   })
 })
 
@@ -242,7 +242,7 @@ describe('doctor on encryption', () => {
     ['db.example.com', 'prefer', false, false],
     ['db.example.com', 'disable', false, false],
   ])('PostgreSQL at %s with sslmode=%s, encrypted %s: well %s', (host, sslmode, encrypted, well) => {
-    expect(tlsOfPostgres({ host, sslmode, encrypted }).next === undefined).toBe(well)
+    expect(checkPostgresTls({ host, sslmode, encrypted }).next === undefined).toBe(well)
   })
 
   it.each([
@@ -252,7 +252,7 @@ describe('doctor on encryption', () => {
     ['http://s3.example.com', false],
     ['http://127.example.com', false],
   ])('the endpoint %s: well %s', (url, well) => {
-    expect(tlsOfUrl(url).next === undefined).toBe(well)
+    expect(checkUrlTls(url).next === undefined).toBe(well)
   })
 
   it.each([
@@ -260,18 +260,18 @@ describe('doctor on encryption', () => {
     ['temporal.example.com:7233', true, true],
     ['temporal.example.com:7233', false, false],
   ])('Temporal at %s with TLS %s: well %s', (address, tls, well) => {
-    expect(tlsOfTemporal(address, tls).next === undefined).toBe(well)
+    expect(checkTemporalTls(address, tls).next === undefined).toBe(well)
   })
 })
 
 describe('doctor on clocks', () => {
   it('blames only what the time of the answer cannot explain', () => {
-    expect(clockOffset({ server: 10_100, sent: 10_000, answered: 10_200 }).ok).toBe(true)
-    expect(clockOffset({ server: 14_900, sent: 10_000, answered: 15_000 }).ok).toBe(true)
-    expect(clockOffset({ server: 12_000, sent: 10_000, answered: 10_200 })).toEqual({
+    expect(checkClockOffset({ server: 10_100, sent: 10_000, answered: 10_200 }).ok).toBe(true)
+    expect(checkClockOffset({ server: 14_900, sent: 10_000, answered: 15_000 }).ok).toBe(true)
+    expect(checkClockOffset({ server: 12_000, sent: 10_000, answered: 10_200 })).toEqual({
       ok: false,
       detail: '1.90 s ahead of this machine, ± 0.10 s',
     })
-    expect(clockOffset({ server: 8_000, sent: 10_000, answered: 10_200 }).detail).toContain('behind')
+    expect(checkClockOffset({ server: 8_000, sent: 10_000, answered: 10_200 }).detail).toContain('behind')
   })
 })

@@ -2,12 +2,12 @@ import { mkdtemp, readFile, rm, stat, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
-import { publicKeyOfPem } from '../../../src/catalog/signing.ts'
+import { derivePublicKey } from '../../../src/catalog/signing.ts'
 import { loadConfig } from '../../../src/config/load.ts'
-import { selectionOf } from '../../../src/drivers/files/selection.ts'
-import { walk } from '../../../src/drivers/files/walk.ts'
+import { createFileSelection } from '../../../src/drivers/files/selection.ts'
+import { walkTree } from '../../../src/drivers/files/walk.ts'
 import { run } from '../../../src/process/run.ts'
-import { initialise, planFiles } from '../../../src/cli/init/files.ts'
+import { createInstallation, planInitPaths } from '../../../src/cli/init/files.ts'
 import { nameSources } from '../../../src/cli/init/sources.ts'
 import { resolveSecret } from '../../../src/config/secrets.ts'
 import { parseConnection } from '../../../src/drivers/postgres-common/words.ts'
@@ -28,7 +28,7 @@ describe('holdfast init', () => {
     const { identityFile, signingKeyFile } = JSON.parse(stdout)
     const { encryption, signing } = await loadConfig(config)
     expect(encryption.recipients).toEqual([(await run({ program: 'age-keygen', args: ['-y', identityFile] })).stdout.trim()])
-    expect(signing.publicKeys[signing.keyId]).toBe(publicKeyOfPem(await readFile(signingKeyFile, 'utf8'), signing))
+    expect(signing.publicKeys[signing.keyId]).toBe(derivePublicKey(await readFile(signingKeyFile, 'utf8'), signing))
     for (const file of [identityFile, signingKeyFile]) expect((await stat(file)).mode & 0o777).toBe(0o600)
   })
 
@@ -54,7 +54,7 @@ describe('holdfast init', () => {
     const source = sources['holdfast-config']
     if (source?.driver !== 'files') throw new Error('the configuration is no source')
     const found: string[] = []
-    for await (const { path } of walk(source.root, selectionOf(source))) found.push(path)
+    for await (const { path } of walkTree(source.root, createFileSelection(source))) found.push(path)
     expect(found).toEqual(['.', 'holdfast.yaml'])
   })
 
@@ -99,7 +99,7 @@ describe('the sources for the databases of a server', () => {
     const password = `it's \\a "secret" \${x}`
     const words = { host: '127.0.0.1', user: 'backup', password }
     const server = { place: '', version: '15.18', databases, superuser: false, warnings: [], words }
-    const { passwordFile = '' } = await initialise(await planFiles({ config }), server)
+    const { passwordFile = '' } = await createInstallation(await planInitPaths({ config }), server)
 
     const { sources } = await loadConfig(config)
     for (const [dbname, source] of NAMES) {

@@ -2,13 +2,13 @@ import { mkdir, mkdtemp, readdir, readFile, rm, stat, writeFile } from 'node:fs/
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { digestOf } from '../../../src/catalog/canonical.ts'
+import { blake3Hex } from '../../../src/catalog/canonical.ts'
 import { generateSigningKey } from '../../../src/catalog/signing.ts'
-import { commandsFor } from '../../../src/cli/offline-logical.ts'
+import { listDumpLoadCommands } from '../../../src/cli/offline-logical.ts'
 import { parseRepository } from '../../../src/cli/offline.ts'
 import type { Artifact } from '../../../src/core/records.ts'
 import { run } from '../../../src/process/run.ts'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 import { addPoint, catalogOn, manifestOf, proofOf, SIGNING, stranger } from '../../support/catalog.ts'
@@ -28,14 +28,14 @@ async function put(id: string, part: string, role: string, plain: string): Promi
   const body = await readFile(file)
   const key = `holdfast/v1/orders/${id}/data/${part}.zst.age`
   await (await createFolderStore(repository)).put(key, body, { ifAbsent: true })
-  const storeChecksum = { algorithm: 'crc32' as const, value: crc32Of(body) }
+  const storeChecksum = { algorithm: 'crc32' as const, value: computeCrc32(body) }
   return {
     key,
     part,
     role,
     required: true,
     storedBytes: body.length,
-    blake3: digestOf(body),
+    blake3: blake3Hex(body),
     storeChecksum,
     compression: 'zstd',
     encryption: 'age',
@@ -201,12 +201,15 @@ describe('the commands that load the files', () => {
 
   it('make the database first where the archive cannot, and quote what the shell would read', () => {
     expect(
-      commandsFor({ artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } }, '/new place'),
+      listDumpLoadCommands({ artifacts: named('database'), consistency: { ...consistency, selection: { tables: ['a'] } } }, '/new place'),
     ).toEqual([`createdb 'it'\\''s'`, `pg_restore --dbname='it'\\''s' '/new place/database'`])
   })
 
   it('load definitions, rows and constraints in that order', () => {
-    const commands = commandsFor({ artifacts: named('schema', 'data'), consistency: { ...consistency, database: { name: 'x' } } }, '/r')
+    const commands = listDumpLoadCommands(
+      { artifacts: named('schema', 'data'), consistency: { ...consistency, database: { name: 'x' } } },
+      '/r',
+    )
     expect(commands.slice(1).map((line) => /--section=(\S+) .*\/(\w+)$/.exec(line)?.slice(1))).toEqual([
       ['pre-data', 'schema'],
       ['data', 'data'],
@@ -215,7 +218,7 @@ describe('the commands that load the files', () => {
   })
 
   it('run a plain dump as a script', () => {
-    expect(commandsFor({ artifacts: named('plain'), consistency: { ...consistency, database: { name: 'x' } } }, '/r')[1]).toBe(
+    expect(listDumpLoadCommands({ artifacts: named('plain'), consistency: { ...consistency, database: { name: 'x' } } }, '/r')[1]).toBe(
       'psql -X -q -o /dev/null -d x -f /r/plain',
     )
   })

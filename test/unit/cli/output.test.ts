@@ -1,8 +1,8 @@
 import { describe, expect, it } from 'vitest'
-import { bytes } from '../../../src/core/readable.ts'
-import { columns, createOutput } from '../../../src/cli/output.ts'
-import { Detached, progressLine, stepLine } from '../../../src/cli/follow.ts'
-import { progressText } from '../../../src/runs/progress.ts'
+import { formatBytes } from '../../../src/core/readable.ts'
+import { formatColumns, createOutput } from '../../../src/cli/output.ts'
+import { Detached, formatRunPhase, formatStep } from '../../../src/cli/follow.ts'
+import { formatProgress } from '../../../src/runs/progress.ts'
 import type { RunView } from '../../../src/contract/messages.ts'
 import { catchStreams } from './support.ts'
 
@@ -66,12 +66,12 @@ describe('what a run shows', () => {
 
   it('is whom it waits for, before anything else', () => {
     const awaiting = { what: 'fence', why: 'the host is gone', can: ['attestFenced', 'abort'] }
-    expect(progressLine({ ...view, awaiting })).toBe('waiting for you: fence: the host is gone (attestFenced, abort)')
+    expect(formatRunPhase({ ...view, awaiting })).toBe('waiting for you: fence: the host is gone (attestFenced, abort)')
   })
 
   it('is the plan and how many approvals it has, while it awaits them', () => {
     const plan = { hash: 'abc', text: ['fence east', 'promote west'], approvals: [], needed: 1 }
-    expect(progressLine({ ...view, phase: 'approval', plan })).toBe('approval: plan abc: fence east; promote west (0 of 1)')
+    expect(formatRunPhase({ ...view, phase: 'approval', plan })).toBe('approval: plan abc: fence east; promote west (0 of 1)')
   })
 
   it('is the phase and the step that runs', () => {
@@ -79,13 +79,13 @@ describe('what a run shows', () => {
       { name: 'stop', status: 'done' as const },
       { name: 'pin', status: 'running' as const },
     ]
-    expect(progressLine({ ...view, steps })).toBe('fence: pin')
-    expect(progressLine({ ...view, steps, paused: true })).toBe('paused: pin')
+    expect(formatRunPhase({ ...view, steps })).toBe('fence: pin')
+    expect(formatRunPhase({ ...view, steps, paused: true })).toBe('paused: pin')
   })
 
   it('has steps with time and detail, and bytes with an estimate', () => {
-    expect(stepLine({ name: 'dump', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     dump 1.3 s: 3 objects')
-    expect(progressText({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
+    expect(formatStep({ name: 'dump', status: 'done', seconds: 1.26, detail: '3 objects' })).toBe('  done     dump 1.3 s: 3 objects')
+    expect(formatProgress({ phase: 'dump', bytes: 1_500_000, totalBytes: 30_000_000 })).toBe('dump 1.5 MB of about 30.0 MB')
   })
 })
 
@@ -105,11 +105,11 @@ describe('a run that was left', () => {
 
 describe('numbers and tables', () => {
   it('bytes have a unit', () => {
-    expect([0, 999, 1000, 1_234_567, 5e12].map(bytes)).toEqual(['0 B', '999 B', '1.0 kB', '1.2 MB', '5.0 TB'])
+    expect([0, 999, 1000, 1_234_567, 5e12].map(formatBytes)).toEqual(['0 B', '999 B', '1.0 kB', '1.2 MB', '5.0 TB'])
   })
   it('columns are as wide as they need', () => {
     expect(
-      columns([
+      formatColumns([
         ['a', 'bb'],
         ['ccc', 'd'],
       ]),

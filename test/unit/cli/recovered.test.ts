@@ -1,9 +1,9 @@
 import { expect, it } from 'vitest'
-import { recoveredLines } from '../../../src/runs/outcome.ts'
+import { formatRecoveryReport } from '../../../src/runs/outcome.ts'
 
 it('a recovery names what was not there without a command for it, and prints each command as it is to be run', () => {
   const copyBack = 'holdfast copy-back shop pitr-1 --table public.kept'
-  const lines = recoveredLines({
+  const lines = formatRecoveryReport({
     source: 'shop',
     target: { latest: true },
     database: 'shop',

@@ -1,11 +1,11 @@
 /** What `holdfast prune` says of a log: what goes, what stays and why. */
 import { expect, it } from 'vitest'
-import { retentionLines } from '../../../src/cli/retention-report.ts'
+import { formatRetentionReport } from '../../../src/cli/retention-report.ts'
 import type { RetentionReport } from '../../../src/contract/results.ts'
 
 const LOG = { archive: 'pages-1', keep: '30d', segments: 0, bytes: 0 }
 const said = (log: Partial<NonNullable<RetentionReport['logs']>[number]>, dryRun = false) =>
-  retentionLines({ source: 'pages', keep: [], delete: [], locked: [], held: [], logs: [{ ...LOG, ...log }] }, dryRun).at(-1)
+  formatRetentionReport({ source: 'pages', keep: [], delete: [], locked: [], held: [], logs: [{ ...LOG, ...log }] }, dryRun).at(-1)
 
 it('names the first and the last segment that go, and for which point others stay', () => {
   const going = { segments: 3, bytes: 48, first: '1-10.wal', last: '21-30.wal' }

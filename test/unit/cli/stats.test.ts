@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { statsLines } from '../../../src/cli/status-lines.ts'
-import { statsOf } from '../../../src/state/source-stats.ts'
+import { formatSourceStats } from '../../../src/cli/status-lines.ts'
+import { computeSourceStats } from '../../../src/state/source-stats.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const NOW = Date.parse('2025-10-18T22:00:00Z')
@@ -14,7 +14,7 @@ const POINTS = [
 
 describe('statistics of a source', () => {
   it('count points by kind, with their sizes, the oldest, the newest and how many are proved', () => {
-    expect(statsOf(POINTS, {}, NOW)).toEqual({
+    expect(computeSourceStats(POINTS, {}, NOW)).toEqual({
       total_backups: 3,
       total_size_bytes: 3000,
       total_stored_bytes: 300,
@@ -36,7 +36,7 @@ describe('statistics of a source', () => {
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 101 * 1024 ** 3)], ['Backup size 101.00GB exceeds threshold']],
     [{ sizeLimit: '100GB' }, [point('2025-10-18T21:00:00Z', 'manual', true, 100 * 1024 ** 3)], []],
   ])('with %j alert where a threshold is passed', (thresholds, points, alerts) => {
-    expect(statsOf(points, thresholds, NOW).alerts).toEqual(alerts)
+    expect(computeSourceStats(points, thresholds, NOW).alerts).toEqual(alerts)
   })
 
   const sized = (id: string, kind: string, sizeBytes: number) =>
@@ -50,13 +50,13 @@ describe('statistics of a source', () => {
     ['as the one before by now', [sized('1', 'full', 1e6), sized('2', 'full', 3e6), sized('3', 'full', 3e6)], []],
     ['the same point in two repositories', [sized('1', 'full', 2e6), sized('2', 'full', 2e6), sized('2', 'full', 2e6)], []],
   ])('alert of a newest point that is %s as they should', (_, points, said) => {
-    expect(statsOf(points).alerts).toEqual(said.map((sizes) => `Backup size changed more than 50%: ${sizes}`))
+    expect(computeSourceStats(points).alerts).toEqual(said.map((sizes) => `Backup size changed more than 50%: ${sizes}`))
   })
 
   it('are shown with their alerts, and of nothing too', () => {
-    const lines = statsLines('store', statsOf(POINTS, { autoVerify: true }, NOW))
+    const lines = formatSourceStats('store', computeSourceStats(POINTS, { autoVerify: true }, NOW))
     expect(lines).toContain('by kind: 2 scheduled, 1 manual')
     expect(lines).toContain('ALERT 1 unverified backups')
-    expect(statsLines('store', statsOf([]))).toHaveLength(2)
+    expect(formatSourceStats('store', computeSourceStats([]))).toHaveLength(2)
   })
 })

@@ -3,10 +3,10 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import type { Problem } from '../../../src/catalog/generations.ts'
+import type { CatalogProblem } from '../../../src/catalog/generations.ts'
 import type { CommandContext } from '../../../src/cli/context.ts'
 import { createOutput } from '../../../src/cli/output.ts'
-import { verifyUnproved } from '../../../src/cli/verify-unproved.ts'
+import { verifyUnverifiedPoints } from '../../../src/cli/verify-unproved.ts'
 import { EXIT, HoldfastError } from '../../../src/core/errors.ts'
 import { point } from '../../support/retention.ts'
 import { catchStreams } from './support.ts'
@@ -29,7 +29,7 @@ const cold = point(40, { storageClasses: ['GLACIER'] })
 const onCold = point(20, { parents: [cold.id] })
 const warm = point(1)
 
-async function run({ problems = [] as Problem[], thaw = false, fails = [] as string[] } = {}) {
+async function run({ problems = [] as CatalogProblem[], thaw = false, fails = [] as string[] } = {}) {
   const streams = catchStreams()
   const asked: string[] = []
   const catalog = async () => ({ survey: async () => ({ points: [cold, onCold, warm], problems }) })
@@ -38,7 +38,7 @@ async function run({ problems = [] as Problem[], thaw = false, fails = [] as str
     output: createOutput(false, streams),
     wiring: { openServices: () => ({ catalog, close: async () => {} }) },
   } as unknown as CommandContext
-  const ended = verifyUnproved(context, { source: 'orders', depth: 'full', thaw }, async (id) => {
+  const ended = verifyUnverifiedPoints(context, { source: 'orders', depth: 'full', thaw }, async (id) => {
     asked.push(id)
     if (fails.includes(id)) throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody answers')
     return { id, depth: 'full', passed: 1, assertions: 1 }

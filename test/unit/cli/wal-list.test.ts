@@ -5,8 +5,8 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { createSigner, generateSigningKey } from '../../../src/catalog/signing.ts'
 import { openStore } from '../../../src/storage/open.ts'
-import { parseWalName, recordKeyOf } from '../../../src/wal/names.ts'
-import type { Unreadable } from '../../../src/wal/unreadable.ts'
+import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
+import type { DamagedWalRecord } from '../../../src/wal/unreadable.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB } from '../../support/archive.ts'
 import { SIGNING, stranger } from '../../support/catalog.ts'
@@ -48,7 +48,7 @@ it('nothing at all, and nothing for too long, end with 3; what is new enough end
   expect(await list('--within', '5m')).toMatchObject({ code: 0, stdout: expect.not.stringContaining('STALE') })
   // The older of the two makes no difference.
   const tenMinutesAgo = new Date(Date.now() - 600_000)
-  const age = (name: string) => utimes(join(folder, recordKeyOf('pages', parseWalName(name))), tenMinutesAgo, tenMinutesAgo)
+  const age = (name: string) => utimes(join(folder, walRecordKey('pages', parseWalName(name))), tenMinutesAgo, tenMinutesAgo)
   await age('1-100.wal')
   expect((await list('--within', '5m')).code).toBe(0)
   await age('101-200.wal')
@@ -88,7 +88,7 @@ describe('with --records', () => {
   // Made with segments of 1 MiB: the size stands in a record.
   const LOG = [1, 2, 3, 4].map((number) => `00000001000000000000000${number}`)
   const HISTORY = '00000002.history'
-  const recordOf = (name: string) => join(folder, recordKeyOf('shop', parseWalName(name)))
+  const recordOf = (name: string) => join(folder, walRecordKey('shop', parseWalName(name)))
   const shop = async (...more: string[]) => {
     const at = `${config}.shop`
     await writeFile(
@@ -128,11 +128,11 @@ describe('with --records', () => {
     expect(stdout).not.toContain('every record was read')
     const answer = JSON.parse((await shop('--json', '--records')).stdout)
     expect(answer).toMatchObject({ gaps: [], segmentBytes: MIB, timelines: [{ segments: 4 }] })
-    expect(answer.unreadable.map(({ name, key, code }: Unreadable) => [name, key, code])).toEqual([
-      [first, recordKeyOf('shop', parseWalName(first)), 'SIGNATURE_INVALID'],
-      [second, recordKeyOf('shop', parseWalName(second)), 'INTEGRITY'],
-      [last, recordKeyOf('shop', parseWalName(last)), 'SIGNATURE_INVALID'],
-      [HISTORY, recordKeyOf('shop', parseWalName(HISTORY)), 'SIGNATURE_INVALID'],
+    expect(answer.unreadable.map(({ name, key, code }: DamagedWalRecord) => [name, key, code])).toEqual([
+      [first, walRecordKey('shop', parseWalName(first)), 'SIGNATURE_INVALID'],
+      [second, walRecordKey('shop', parseWalName(second)), 'INTEGRITY'],
+      [last, walRecordKey('shop', parseWalName(last)), 'SIGNATURE_INVALID'],
+      [HISTORY, walRecordKey('shop', parseWalName(HISTORY)), 'SIGNATURE_INVALID'],
     ])
   })
 })

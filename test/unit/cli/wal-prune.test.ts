@@ -6,7 +6,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { segmentName } from '../../../src/core/wal.ts'
 import type { RepositoryConfig } from '../../../src/config/schema.ts'
 import { openStore } from '../../../src/storage/open.ts'
-import { heldIn } from '../../../src/wal/contents.ts'
+import { listWalFiles } from '../../../src/wal/contents.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { SIGNING } from '../../support/catalog.ts'
@@ -47,7 +47,7 @@ const configure = (more: object = {}) =>
 const prune = (...more: string[]) => holdfast('--config', join(dir, 'holdfast.yaml'), 'wal-prune', 'pages', ...more)
 const names = async () => {
   const store = await openStore('near', near)
-  const { held } = await heldIn({ archive: 'pages', store })
+  const { held } = await listWalFiles({ archive: 'pages', store })
   store.close()
   return held.map(({ name }) => name).sort()
 }

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
-import { copiesOf, repositoriesOf, placesToLook } from '../../../src/config/copies.ts'
+import { listReplicaTargets, listSourceRepositories, selectRepositories } from '../../../src/config/copies.ts'
 import { parseConfig } from '../../../src/config/load.ts'
-import { retentionRules } from '../../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../../src/config/retention-rules.ts'
 import { parseCalendar } from '../../../src/core/calendar.ts'
 import type { HoldfastError } from '../../../src/core/errors.ts'
 import { planSchedules } from '../../../src/temporal/plan-schedules.ts'
@@ -37,12 +37,12 @@ function problemsOf(text: string): { line: number; path: string; message: string
 
 describe('copies of a source', () => {
   it('are none where nothing is said', () => {
-    expect(copiesOf(sourceOf())).toEqual([])
-    expect(repositoriesOf(sourceOf())).toEqual(['hot'])
+    expect(listReplicaTargets(sourceOf())).toEqual([])
+    expect(listSourceRepositories(sourceOf())).toEqual(['hot'])
   })
 
   it('go to a repository that is named, after each backup, and are read there', () => {
-    expect(copiesOf(sourceOf('copies: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
+    expect(listReplicaTargets(sourceOf('copies: [dr]'))).toEqual([{ to: 'dr', log: true, verify: 'read' }])
   })
 
   it('go off-site weekly and stay for a year there, while the source keeps thirty days and goes to a second region at once', () => {
@@ -51,13 +51,13 @@ describe('copies of a source', () => {
       'copies: [dr, { to: offsite, kinds: [scheduled], newest: 1, schedule: { calendar: "Sun 04:00" } }]',
       'retention: { keepWithin: 30d, repositories: { offsite: { keepLast: 1, keepWithin: 365d } } }',
     )
-    expect(copiesOf(source)).toEqual([
+    expect(listReplicaTargets(source)).toEqual([
       { to: 'dr', log: true, verify: 'read' },
       { to: 'offsite', kinds: ['scheduled'], newest: 1, schedule: { calendar: 'Sun 04:00', timezone: 'UTC' }, log: true, verify: 'read' },
     ])
-    expect(repositoriesOf(source)).toEqual(['hot', 'dr', 'offsite'])
-    expect(retentionRules(source, 'offsite')).toMatchObject({ keepLast: 1, keepWithin: '365d' })
-    expect(retentionRules(source, 'dr')).toMatchObject({ keepLast: 7, keepWithin: '30d' })
+    expect(listSourceRepositories(source)).toEqual(['hot', 'dr', 'offsite'])
+    expect(resolveRetentionRules(source, 'offsite')).toMatchObject({ keepLast: 1, keepWithin: '365d' })
+    expect(resolveRetentionRules(source, 'dr')).toMatchObject({ keepLast: 7, keepWithin: '30d' })
   })
 
   it('with a calendar have a schedule, the others none', () => {
@@ -98,8 +98,10 @@ describe('copies of a source', () => {
 
   it('are where a command may look, and nowhere else', () => {
     const source = sourceOf('copies: [dr]')
-    expect(placesToLook(source, 'store')).toEqual(['hot', 'dr'])
-    expect(placesToLook(source, 'store', 'dr')).toEqual(['dr'])
-    expect(() => placesToLook(source, 'store', 'offsite')).toThrow(/no recovery points in a repository "offsite"; it has them in hot, dr/)
+    expect(selectRepositories(source, 'store')).toEqual(['hot', 'dr'])
+    expect(selectRepositories(source, 'store', 'dr')).toEqual(['dr'])
+    expect(() => selectRepositories(source, 'store', 'offsite')).toThrow(
+      /no recovery points in a repository "offsite"; it has them in hot, dr/,
+    )
   })
 })

@@ -1,13 +1,13 @@
 import { describe, expect, it } from 'vitest'
-import { configDocs, outdated } from '../../../scripts/config-reference.ts'
+import { renderConfigDocs, findOutdatedDocs } from '../../../scripts/config-reference.ts'
 
 describe('the reference of holdfast.yaml', () => {
   it('is what the schema gives: else run node scripts/config-reference.ts', () => {
-    expect(outdated()).toEqual([])
+    expect(findOutdatedDocs()).toEqual([])
   })
 
   it('has every key of the schema', () => {
-    const { 'config.md': page = '', 'config.schema.json': schema = '' } = configDocs()
+    const { 'config.md': page = '', 'config.schema.json': schema = '' } = renderConfigDocs()
     const keys = new Set<string>()
     JSON.parse(schema, (_, value: { properties?: object }) => {
       for (const name of Object.keys(value?.properties ?? {})) if (name !== 'driver' && name !== 'type') keys.add(name)
@@ -18,7 +18,7 @@ describe('the reference of holdfast.yaml', () => {
   })
 
   it('says once, and before the kinds of a part, what all of them have', () => {
-    const { 'config.md': page = '' } = configDocs()
+    const { 'config.md': page = '' } = renderConfigDocs()
     const rows = page.split('\n').filter((line) => line.startsWith('| `retention.keepLast` |'))
     expect(rows).toHaveLength(1)
     expect(page.indexOf(String(rows[0]))).toBeLessThan(page.indexOf('## `sources.<name> (driver: '))

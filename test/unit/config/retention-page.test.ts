@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { parseDocument } from 'yaml'
 import { parseConfig } from '../../../src/config/load.ts'
-import { retentionRules } from '../../../src/config/retention-rules.ts'
+import { resolveRetentionRules } from '../../../src/config/retention-rules.ts'
 
 const page = readFileSync(new URL('../../../docs/retention.md', import.meta.url), 'utf8')
 const [source = '', kinds = '', repositories = '', _shrink = '', limited = '', classes = ''] = [
@@ -32,7 +32,7 @@ function whole(fragment: string) {
 }
 const rulesIn = (text: string, repository = 'hot') => {
   const { orders } = whole(text).sources
-  return orders && retentionRules(orders, repository)
+  return orders && resolveRetentionRules(orders, repository)
 }
 /** A `retention` of the page in the source that it begins with. */
 const inSource = (line: string) => source.replace(/^ {4}retention:.*\n/m, line).replace(/^ {4}schedules:\n( {6}.*\n)+/m, '')

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { retentionRules, rulesByDefault } from '../../../src/config/retention-rules.ts'
+import { resolveRetentionRules, listDefaultRetentionRules } from '../../../src/config/retention-rules.ts'
 import type { HoldfastError } from '../../../src/core/errors.ts'
 
 const config = (...lines: string[]) => `repositories:
@@ -21,7 +21,7 @@ ${lines.map((line) => `    ${line}`).join('\n')}
 
 function rulesOf(repository: string, ...lines: string[]) {
   const { orders } = parseConfig(config(...lines), 'holdfast.yaml').sources
-  return orders && retentionRules(orders, repository)
+  return orders && resolveRetentionRules(orders, repository)
 }
 
 function problemsOf(...lines: string[]): { line: number; path: string; message: string }[] {
@@ -66,10 +66,10 @@ describe('the rules of retention', () => {
       '  other: { driver: rocksdb, host: db1, path: /srv/other, repository: hot, retention: { keepLast: 3, kinds: { scheduled: { keepLast: 7 } } } }',
     ]
     const text = `${config('retention: { keepLast: 1 }')}${more.join('\n')}\n`
-    expect(rulesByDefault(parseConfig(text, 'holdfast.yaml'))).toEqual({
+    expect(listDefaultRetentionRules(parseConfig(text, 'holdfast.yaml'))).toEqual({
       store: ['retention.keepLast: 7', 'retention.kinds.scheduled.keepLast: 7', 'retention.kinds.incremental.keepLast: 10'],
     })
-    expect(rulesByDefault(parseConfig(config(), 'holdfast.yaml'))).toEqual({ orders: ['retention.keepLast: 7'] })
+    expect(listDefaultRetentionRules(parseConfig(config(), 'holdfast.yaml'))).toEqual({ orders: ['retention.keepLast: 7'] })
   })
 
   it('of a repository stand instead of all the others', () => {

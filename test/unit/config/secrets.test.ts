@@ -2,7 +2,7 @@ import { chmodSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { isLiteral, resolveSecret } from '../../../src/config/secrets.ts'
+import { isLiteralSecret, resolveSecret } from '../../../src/config/secrets.ts'
 import { redact } from '../../../src/observability/redaction.ts'
 
 const env = (name: string): string => `$\{env:${name}}`
@@ -29,7 +29,7 @@ describe('a secret', () => {
   it('may be part of a value, and a value without a reference stands for itself', async () => {
     expect(await resolveSecret(`postgres://a:${env('HOLDFAST_TEST_SECRET')}@db/orders`)).toBe('postgres://a:of-the-environment@db/orders')
     expect(await resolveSecret('dbname=orders')).toBe('dbname=orders')
-    expect([isLiteral('dbname=orders'), isLiteral(env('A')), isLiteral(`x ${file('/a')}`)]).toEqual([true, false, false])
+    expect([isLiteralSecret('dbname=orders'), isLiteralSecret(env('A')), isLiteralSecret(`x ${file('/a')}`)]).toEqual([true, false, false])
   })
 
   it.each([

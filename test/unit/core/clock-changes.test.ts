@@ -1,10 +1,10 @@
 import { expect, it } from 'vitest'
 import { parseCalendar } from '../../../src/core/calendar.ts'
-import { clockChanges, movedRuns } from '../../../src/core/clock-changes.ts'
+import { findClockChanges, findMovedRuns } from '../../../src/core/clock-changes.ts'
 
 const inYear = (calendar: string, timezone: string, year = 2027) =>
-  movedRuns(parseCalendar(calendar), clockChanges(timezone, Date.UTC(year, 0), Date.UTC(year + 1, 0))).map(({ local, instead, at }) =>
-    [local, instead, at].map((time) => new Date(time).toISOString().slice(0, 16)).join(' '),
+  findMovedRuns(parseCalendar(calendar), findClockChanges(timezone, Date.UTC(year, 0), Date.UTC(year + 1, 0))).map(
+    ({ local, instead, at }) => [local, instead, at].map((time) => new Date(time).toISOString().slice(0, 16)).join(' '),
   )
 
 it.each([

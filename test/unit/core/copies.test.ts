@@ -1,11 +1,11 @@
 import { describe, expect, it } from 'vitest'
-import { type CopyWish, chooseCopies } from '../../../src/core/copies.ts'
+import { type ReplicationRules, selectPointsToReplicate } from '../../../src/core/copies.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { planRetention } from '../../../src/core/retention.ts'
 import { failed, NONE, NOW, point, proved } from '../../support/retention.ts'
 
-const choose = (here: PointSummary[], there: PointSummary[] = [], wish: Partial<CopyWish> = {}) =>
-  chooseCopies(here, there, { rules: { ...NONE, keepWithin: '365d' }, most: 100, ...wish }, NOW)
+const choose = (here: PointSummary[], there: PointSummary[] = [], wish: Partial<ReplicationRules> = {}) =>
+  selectPointsToReplicate(here, there, { rules: { ...NONE, keepWithin: '365d' }, most: 100, ...wish }, NOW)
 const idsOf = (...args: Parameters<typeof choose>) => choose(...args).points.map(({ id }) => id)
 
 describe('copies are made of', () => {

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { tooFarBehind } from '../../../src/core/lag.ts'
+import { checkLagLimit } from '../../../src/core/lag.ts'
 
 const at = (bytes?: number, seconds?: number) => ({
   ...{ known: true, text: 'behind' },
@@ -17,5 +17,5 @@ it.each([
   ['nothing once the old log is drained', { lag: at(), maxLagSeconds: 300 }, undefined],
   ['nobody knows how much', { lag: { known: false, text: 'lag unknown' }, maxLagBytes: 1000 }, 'lag unknown; the limit is 1000 bytes'],
 ])('a standby that is behind by %s', (_, behind, why) => {
-  expect(tooFarBehind(behind)).toBe(why)
+  expect(checkLagLimit(behind)).toBe(why)
 })

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { parseCalendar } from '../../../src/core/calendar.ts'
-import { lastDue } from '../../../src/core/last-due.ts'
+import { findLastDueTime } from '../../../src/core/last-due.ts'
 
 // A Wednesday.
 const NOW = '2026-03-11T10:20:30Z'
@@ -26,5 +26,5 @@ it.each([
   ['daily 01:30', 'America/New_York', '2026-11-01T12:00:00Z', '2026-11-01T07:30:00.000Z'],
   ['daily 01:30', 'America/New_York', '2026-11-02T12:00:00Z', '2026-11-02T06:30:00.000Z'],
 ])('%s in %s was due last, at %s, at %s', (calendar, timezone, now, due) => {
-  expect(new Date(lastDue(parseCalendar(calendar), timezone, Date.parse(now)) ?? 0).toISOString()).toBe(due)
+  expect(new Date(findLastDueTime(parseCalendar(calendar), timezone, Date.parse(now)) ?? 0).toISOString()).toBe(due)
 })

@@ -1,7 +1,7 @@
 /** Several repositories asked for the same. */
 import { describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { AT_FAULT, firstOf } from '../../../src/core/places.ts'
+import { FALLBACK_ERROR_CODES, tryRepositories } from '../../../src/core/places.ts'
 
 const away = new HoldfastError('STORE_UNREACHABLE', 'it is away')
 const stopped = new HoldfastError('CANCELLED', 'it was stopped')
@@ -13,7 +13,7 @@ const ask = async (answers: Record<string, string | undefined | Error>) => {
     if (answer instanceof Error) throw answer
     return answer
   }
-  return { ...(await firstOf(Object.keys(answers), look, ({ code }) => AT_FAULT.includes(code))), asked }
+  return { ...(await tryRepositories(Object.keys(answers), look, ({ code }) => FALLBACK_ERROR_CODES.includes(code))), asked }
 }
 
 describe('of several repositories', () => {

@@ -1,8 +1,8 @@
 /** Which base, which timeline, what is out of reach. */
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { choosePitrBase, type PitrBase, windowsOf } from '../../../src/core/planning.ts'
-import { type Archive, formatLsn, parseLsn, segmentName } from '../../../src/core/wal.ts'
+import { choosePitrBase, type PitrBase, computePitrWindows } from '../../../src/core/planning.ts'
+import { type WalArchiveListing, formatLsn, parseLsn, segmentName } from '../../../src/core/wal.ts'
 
 const SEGMENT = 16 * 1024 * 1024
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 1) + minute * 60_000).toISOString()
@@ -20,7 +20,7 @@ const base = (label: string, number: number, more: Partial<PitrBase> = {}): Pitr
   stoppedAt: at(number),
   ...more,
 })
-const archive = (held: Record<number, number[]>, histories: Archive['histories'] = {}): Archive => ({
+const archive = (held: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
   segmentBytes: SEGMENT,
   histories,
   segments: Object.entries(held).flatMap(([timeline, numbers]) =>
@@ -102,23 +102,23 @@ describe('out of reach', () => {
   test('what retention took away is told apart from a loss, and no moment of it is promised', () => {
     const bases = [base('old', 3), base('b', 14)]
     const expired = archive({ 1: [3, ...upTo(14, 20)] })
-    expect(windowsOf(expired, bases)).toMatchObject({
+    expect(computePitrWindows(expired, bases)).toMatchObject({
       windows: [{ from: { label: 'old' }, alone: true }, { from: { label: 'b' } }],
       gaps: [{ missing: 10, expired: true }],
     })
-    expect(windowsOf(expired, bases).windows[1]).not.toHaveProperty('alone')
+    expect(computePitrWindows(expired, bases).windows[1]).not.toHaveProperty('alone')
     expect(() => choosePitrBase(bases, { time: at(9) }, expired)).toThrow(
       refused('TARGET_OUT_OF_RANGE', new RegExp(`first recoverable moment is ${at(14)} .* only single recovery points are kept$`)),
     )
     for (const lost of [archive({ 1: [3, 4, ...upTo(14, 20)] }), archive({ 1: [3, ...upTo(13, 20)] })]) {
-      expect(windowsOf(lost, bases).gaps[0]).not.toHaveProperty('expired')
-      expect(windowsOf(lost, bases).windows[0]).not.toHaveProperty('alone')
+      expect(computePitrWindows(lost, bases).gaps[0]).not.toHaveProperty('expired')
+      expect(computePitrWindows(lost, bases).windows[0]).not.toHaveProperty('alone')
     }
   })
 
   test('windows and gaps are both shown', () => {
     const holed = archive({ 1: [...upTo(2, 9), ...upTo(12, 20)] })
-    expect(windowsOf(holed, [base('a', 3), base('b', 14)])).toEqual({
+    expect(computePitrWindows(holed, [base('a', 3), base('b', 14)])).toEqual({
       windows: [
         { timeline: 1, from: { lsn: lsn(3), time: at(3), label: 'a' }, to: { lsn: '0/A000000', time: at(10), wal: wal(1, 9) } },
         { timeline: 1, from: { lsn: lsn(14), time: at(14), label: 'b' }, to: { lsn: '0/15000000', time: at(21), wal: wal(1, 20) } },
@@ -128,7 +128,7 @@ describe('out of reach', () => {
   })
 
   test('a hole before the oldest backup bars nothing and is not shown', () => {
-    expect(windowsOf(archive({ 1: [1, ...upTo(5, 9)] }), [base('a', 6)]).gaps).toEqual([])
+    expect(computePitrWindows(archive({ 1: [1, ...upTo(5, 9)] }), [base('a', 6)]).gaps).toEqual([])
   })
 
   test('times without an offset, and targets that name nothing or two things, are refused', () => {
@@ -172,7 +172,7 @@ describe('branches', () => {
   test('after a clean switch there is one way, over both timelines, without a question', () => {
     const clean = archive({ 1: upTo(2, 9), 2: upTo(10, 16) }, history)
     expect(choosePitrBase([base('a', 3)], { latest: true }, clean)).toMatchObject({ label: 'a', timeline: 2 })
-    expect(windowsOf(clean, [base('a', 3)]).windows.map(({ timeline }) => timeline)).toEqual([1, 2])
+    expect(computePitrWindows(clean, [base('a', 3)]).windows.map(({ timeline }) => timeline)).toEqual([1, 2])
   })
 
   test('a base of the old side that stopped after the fork leads nowhere on the new one', () => {

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { differenceLines } from '../../../src/cli/point-difference.ts'
-import { differenceOf } from '../../../src/core/point-difference.ts'
+import { formatPointDifference } from '../../../src/cli/point-difference.ts'
+import { diffManifests } from '../../../src/core/point-difference.ts'
 import type { Artifact, Manifest } from '../../../src/core/records.ts'
 
 const file = (part: string, content: string | undefined, bytes = 10, key = `${part}/${content}`): Artifact => ({
@@ -22,7 +22,7 @@ describe('between two points', () => {
   it('files are added, changed and removed by their content, whatever their encryption made of it', () => {
     const before = point('a', [file('same', 'x', 10, 'one'), file('changed', 'x', 10), file('gone', 'x', 30)])
     const after = point('b', [file('same', 'x', 10, 'another'), file('changed', 'y', 20), file('new', 'z', 40)])
-    expect(differenceOf(before, after)).toMatchObject({
+    expect(diffManifests(before, after)).toMatchObject({
       from: 'a',
       to: 'b',
       files: {
@@ -38,7 +38,7 @@ describe('between two points', () => {
 
   it('a dump whose content did not pass through Holdfast is called neither the same nor changed, unless it is the same object', () => {
     const shared = file('shared', undefined, 10, 'one object')
-    const found = differenceOf(
+    const found = diffManifests(
       point('a', [file('dump', undefined, 10, 'first'), shared]),
       point('b', [file('dump', undefined, 10, 'second'), shared]),
     )
@@ -54,7 +54,7 @@ describe('between two points', () => {
     })
     const before = point('a', [], { inventory: { folder: { files: 2 }, gone: { keys: 1 } }, content: content(10), schemaVersion: 2 })
     const after = point('b', [], { inventory: { folder: { files: 3 } }, content: content(11), schemaVersion: 3 })
-    expect(differenceOf(before, after).facts).toEqual([
+    expect(diffManifests(before, after).facts).toEqual([
       { thing: 'application', fact: 'schema version', before: 2, after: 3 },
       { thing: 'folder', fact: 'files', before: 2, after: 3 },
       { thing: 'gone', fact: 'keys', before: 1 },
@@ -66,7 +66,7 @@ describe('between two points', () => {
 
   it('people see each change on a line, and how many are left out', () => {
     const many = Array.from({ length: 103 }, (_, n) => file(`f${n}`, 'x'))
-    const lines = differenceLines(differenceOf(point('a', [file('old', 'x', 1500)]), point('b', many)))
+    const lines = formatPointDifference(diffManifests(point('a', [file('old', 'x', 1500)]), point('b', many)))
     expect(lines[0]).toBe('store from a to b: 103 files added, 0 changed, 1 removed, 0 the same')
     expect(lines).toContain('- old  1.5 kB')
     expect(lines).toContain('and 3 more')

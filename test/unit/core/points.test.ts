@@ -1,14 +1,14 @@
 import { describe, expect, it } from 'vitest'
-import { baseOfIncremental, newestOf, soundestOf } from '../../../src/core/points.ts'
+import { selectIncrementalBase, findNewestPoint, selectDefaultPoint } from '../../../src/core/points.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 
 const point = (day: number, kind: PointSummary['kind']) =>
   ({ id: `${day} ${kind}`, kind, parents: [] as string[], createdAt: `2026-01-0${day}T00:00:00Z` }) as unknown as PointSummary
 
 it('where no point is named the newest is meant, and not the copy of what a restore replaced, unless there is nothing else', () => {
-  expect(newestOf([point(1, 'manual'), point(3, 'pre_restore'), point(2, 'scheduled')])?.id).toBe('2 scheduled')
-  expect(newestOf([point(1, 'pre_restore'), point(2, 'pre_restore')])?.id).toBe('2 pre_restore')
-  expect(newestOf([])).toBeUndefined()
+  expect(findNewestPoint([point(1, 'manual'), point(3, 'pre_restore'), point(2, 'scheduled')])?.id).toBe('2 scheduled')
+  expect(findNewestPoint([point(1, 'pre_restore'), point(2, 'pre_restore')])?.id).toBe('2 pre_restore')
+  expect(findNewestPoint([])).toBeUndefined()
 })
 
 describe('what a restore takes where no point is named', () => {
@@ -22,13 +22,13 @@ describe('what a restore takes where no point is named', () => {
 
   it('is none whose proof failed while there is another, and it says what it passed over', () => {
     const over = saying('^3 manual is newer, but was not used: .*FAILED')
-    expect(soundestOf([proved(1, true), point(2, 'scheduled'), proved(3, false)])).toEqual({ id: '2 scheduled', warnings: over })
-    expect(soundestOf([proved(1, false), proved(2, true)])).toEqual({ id: '2 manual', warnings: [] })
+    expect(selectDefaultPoint([proved(1, true), point(2, 'scheduled'), proved(3, false)])).toEqual({ id: '2 scheduled', warnings: over })
+    expect(selectDefaultPoint([proved(1, false), proved(2, true)])).toEqual({ id: '2 manual', warnings: [] })
   })
 
   it('is the newest where all failed, and it says so', () => {
-    expect(soundestOf([proved(1, false), proved(2, false)])).toEqual({ id: '2 manual', warnings: saying('^2 manual: .*FAILED') })
-    expect(soundestOf([])).toBeUndefined()
+    expect(selectDefaultPoint([proved(1, false), proved(2, false)])).toEqual({ id: '2 manual', warnings: saying('^2 manual: .*FAILED') })
+    expect(selectDefaultPoint([])).toBeUndefined()
   })
 
   it('is none that rests on one whose proof failed, unless a restore of it was proved', () => {
@@ -38,24 +38,27 @@ describe('what a restore takes where no point is named', () => {
       ...more,
     })
     const chain = [proved(1, true), proved(2, false)]
-    expect(soundestOf([...chain, incremental(3)])).toMatchObject({ id: '1 manual', warnings: saying('needs 2 manual', '^2 manual') })
-    expect(soundestOf([...chain, incremental(3, proved(3, true))])?.warnings).toEqual([])
+    expect(selectDefaultPoint([...chain, incremental(3)])).toMatchObject({
+      id: '1 manual',
+      warnings: saying('needs 2 manual', '^2 manual'),
+    })
+    expect(selectDefaultPoint([...chain, incremental(3, proved(3, true))])?.warnings).toEqual([])
   })
 
   it('is no copy of what a restore replaced, unless there is nothing else, and then it says so', () => {
-    expect(soundestOf([proved(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
-    expect(soundestOf([point(2, 'pre_restore')])).toEqual({ id: '2 pre_restore', warnings: saying('safety backup of a restore') })
+    expect(selectDefaultPoint([proved(1, false), point(2, 'pre_restore')])).toMatchObject({ id: '1 manual' })
+    expect(selectDefaultPoint([point(2, 'pre_restore')])).toEqual({ id: '2 pre_restore', warnings: saying('safety backup of a restore') })
   })
 })
 
 it('a new point shares objects with the newest, unless a verification has failed since the oldest of them was stored', () => {
   const sharing = { ...point(4, 'scheduled'), parents: ['2 manual'] }
   const failed = (day: number) => ({ ...point(day, 'manual'), proof: { depth: 'full', at: '', ok: false } }) as PointSummary
-  expect(baseOfIncremental([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
-  expect(baseOfIncremental([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
-  expect(baseOfIncremental([point(2, 'manual'), failed(3), sharing])).toBeUndefined()
-  expect(baseOfIncremental([point(2, 'manual'), failed(3), sharing, point(5, 'manual')])?.id).toBe('5 manual')
-  expect(baseOfIncremental([])).toBeUndefined()
+  expect(selectIncrementalBase([point(1, 'manual'), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
+  expect(selectIncrementalBase([failed(1), point(2, 'manual'), sharing])?.id).toBe('4 scheduled')
+  expect(selectIncrementalBase([point(2, 'manual'), failed(3), sharing])).toBeUndefined()
+  expect(selectIncrementalBase([point(2, 'manual'), failed(3), sharing, point(5, 'manual')])?.id).toBe('5 manual')
+  expect(selectIncrementalBase([])).toBeUndefined()
 })
 
 it('a long chain of unverified incremental backups is judged without following every path through it', () => {
@@ -70,6 +73,6 @@ it('a long chain of unverified incremental backups is judged without following e
     },
   }))
   const failed = { ...point(1, 'full'), proof: { depth: 'full', at: '', ok: false } } as PointSummary
-  expect(soundestOf([failed, ...chain])).toEqual({ id: '25', warnings: [] })
+  expect(selectDefaultPoint([failed, ...chain])).toEqual({ id: '25', warnings: [] })
   expect(looks).toBeLessThan(ids.length ** 2)
 })

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { bytes, span } from '../../../src/core/readable.ts'
+import { formatBytes, formatDuration } from '../../../src/core/readable.ts'
 
 it.each([
   [0, '0 s'],
@@ -8,7 +8,7 @@ it.each([
   [3600 * 26, '1 day 2 h'],
   [3600 * 24 * 10 + 5, '10 days'],
 ])('%d seconds are %s', (seconds, words) => {
-  expect(span(seconds)).toBe(words)
+  expect(formatDuration(seconds)).toBe(words)
 })
 
-it('a size has its unit behind a space', () => expect(bytes(5e9)).toBe('5.0 GB'))
+it('a size has its unit behind a space', () => expect(formatBytes(5e9)).toBe('5.0 GB'))

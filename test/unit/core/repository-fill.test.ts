@@ -2,29 +2,34 @@
 import { describe, expect, it } from 'vitest'
 import { POINT_KINDS } from '../../../src/core/ids.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { admit, fillOf, type Wanted } from '../../../src/core/repository-fill.ts'
+import { checkRepositoryQuota, computeRepositoryUsage, type PlannedBackup } from '../../../src/core/repository-fill.ts'
 import { failed, point } from '../../support/retention.ts'
 
 const GB = 1024 ** 3
 const sized = (daysAgo: number, gigabytes: number, more: Partial<PointSummary> = {}) =>
   point(daysAgo, { storedBytes: gigabytes * GB, ...more })
 const LIMIT = { warn: '80GB', cap: '100GB' }
-const admitted = (points: PointSummary[], more: Partial<Wanted> = {}, limit: { warn?: string; cap?: string } = LIMIT) =>
-  admit(fillOf('hot', limit, points), points, { source: 'orders', kind: 'scheduled', estimateBytes: 1000 * GB, ...more })
+const admitted = (points: PointSummary[], more: Partial<PlannedBackup> = {}, limit: { warn?: string; cap?: string } = LIMIT) =>
+  checkRepositoryQuota(computeRepositoryUsage('hot', limit, points), points, {
+    source: 'orders',
+    kind: 'scheduled',
+    estimateBytes: 1000 * GB,
+    ...more,
+  })
 
 describe('a repository', () => {
   it('is told by the bytes of its points, of whichever source', () => {
     const points = [sized(1, 50), sized(2, 29, { source: 'users' })]
-    expect(fillOf('hot', LIMIT, points)).toEqual({
+    expect(computeRepositoryUsage('hot', LIMIT, points)).toEqual({
       repository: 'hot',
       usedBytes: 79 * GB,
       warnBytes: 80 * GB,
       capBytes: 100 * GB,
       state: 'ok',
     })
-    expect(fillOf('hot', LIMIT, [...points, sized(3, 2)]).state).toBe('warn')
-    expect(fillOf('hot', LIMIT, [...points, sized(3, 21)]).state).toBe('full')
-    expect(fillOf('hot', {}, points)).toEqual({ repository: 'hot', usedBytes: 79 * GB, state: 'ok' })
+    expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 2)]).state).toBe('warn')
+    expect(computeRepositoryUsage('hot', LIMIT, [...points, sized(3, 21)]).state).toBe('full')
+    expect(computeRepositoryUsage('hot', {}, points)).toEqual({ repository: 'hot', usedBytes: 79 * GB, state: 'ok' })
   })
 })
 

@@ -1,18 +1,20 @@
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { inOrder, judgeCheck } from '../../../src/core/sets.ts'
+import { sortByDependencies, evaluateSetCheck } from '../../../src/core/sets.ts'
 
 const member = (name: string, ...after: string[]) => ({ name, after })
 const names = (members: { name: string }[]) => members.map(({ name }) => name).join(' ')
 
 describe('the order of a restore', () => {
   it('puts each member after those that it names, and leaves the others as they were listed', () => {
-    expect(names(inOrder([member('app', 'db', 'graph'), member('graph', 'db'), member('files'), member('db')]))).toBe('files db graph app')
-    expect(names(inOrder([member('a'), member('b'), member('c')]))).toBe('a b c')
+    expect(names(sortByDependencies([member('app', 'db', 'graph'), member('graph', 'db'), member('files'), member('db')]))).toBe(
+      'files db graph app',
+    )
+    expect(names(sortByDependencies([member('a'), member('b'), member('c')]))).toBe('a b c')
   })
 
   it('of members that wait for each other there is none', () => {
-    expect(() => inOrder([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c wait for each other/)
+    expect(() => sortByDependencies([member('a'), member('b', 'c'), member('c', 'b')])).toThrow(/^b, c wait for each other/)
   })
 })
 
@@ -22,7 +24,10 @@ describe('a check between two members', () => {
     ['bus', { inventory: { 'stream EVENTS': { messages: 9, digest: 'aa' } } } as unknown as Manifest],
   ])
   const check = (is: '=' | '<=' | '>=', item = 'stream EVENTS', fact = 'messages') =>
-    judgeCheck({ name: 'c', left: { source: 'db', item: 'public.events', fact: 'rows' }, is, right: { source: 'bus', item, fact } }, points)
+    evaluateSetCheck(
+      { name: 'c', left: { source: 'db', item: 'public.events', fact: 'rows' }, is, right: { source: 'bus', item, fact } },
+      points,
+    )
 
   it('compares what the manifests say of both', () => {
     expect([check('<=').ok, check('>=').ok, check('=').ok]).toEqual([true, false, false])

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
-import { chooseCopies } from '../../../src/core/copies.ts'
+import { selectPointsToReplicate } from '../../../src/core/copies.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { archiveOf, planTransitions, type Transition } from '../../../src/core/transitions.ts'
+import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/transitions.ts'
 import { NONE, NOW, point, proved } from '../../support/retention.ts'
 
 const WEEKLY: Transition[] = [
@@ -75,17 +75,26 @@ describe('a point that has to be thawed', () => {
     const base = point(200, { storageClasses: ['GLACIER', 'STANDARD'] })
     const next = point(150, { parents: [base.id] })
     const infrequent = point(40, { storageClasses: ['STANDARD_IA'] })
-    expect([base, next, infrequent].map((one) => archiveOf(one, [base, next, infrequent]))).toEqual(['GLACIER', 'GLACIER', undefined])
+    expect([base, next, infrequent].map((one) => findArchiveClass(one, [base, next, infrequent]))).toEqual([
+      'GLACIER',
+      'GLACIER',
+      undefined,
+    ])
   })
 
   it('is not copied as it is, and the run says so; where somebody has thawed it, it is', () => {
     const [cold, warm] = [point(100, { storageClasses: ['DEEP_ARCHIVE'] }), point(1)]
-    const { points, passedOver } = chooseCopies([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
+    const { points, passedOver } = selectPointsToReplicate([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9 }, NOW)
     expect(points).toEqual([{ id: warm.id }])
     expect(passedOver).toEqual([
       { id: cold.id, why: expect.stringContaining('it is in DEEP_ARCHIVE. To retrieve it: holdfast copy --retrieve') },
     ])
-    const asked = chooseCopies([cold, warm], [], { rules: { ...NONE, keepWithin: '365d' }, most: 9, thawed: new Set([cold.id]) }, NOW)
+    const asked = selectPointsToReplicate(
+      [cold, warm],
+      [],
+      { rules: { ...NONE, keepWithin: '365d' }, most: 9, thawed: new Set([cold.id]) },
+      NOW,
+    )
     expect(asked).toMatchObject({ points: [{ id: warm.id }, { id: cold.id }], passedOver: [] })
   })
 })

@@ -2,7 +2,7 @@
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import { choosePitrBase } from '../../../src/core/planning.ts'
-import { type Archive, formatLsn, segmentName } from '../../../src/core/wal.ts'
+import { type WalArchiveListing, formatLsn, segmentName } from '../../../src/core/wal.ts'
 import { type ArchivedBackup, planWalExpiry } from '../../../src/core/wal-expiry.ts'
 
 const SEGMENT = 16 * 1024 * 1024
@@ -29,7 +29,7 @@ const onTop = (number: number, full: number, more: Partial<ArchivedBackup> = {})
   backup(number, { type: 'incremental', needs: [`b${full}`], ...more })
 const upTo = (from: number, to: number) => Array.from({ length: Math.max(0, to - from + 1) }, (_, index) => from + index)
 /** Segment n was stored in minute n + 1. */
-const archive = (held: Record<number, number[]>, histories: Archive['histories'] = {}): Archive => ({
+const archive = (held: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
   segmentBytes: SEGMENT,
   histories,
   segments: Object.entries(held).flatMap(([timeline, numbers]) =>
@@ -142,7 +142,7 @@ describe('whatever the backups, the window, the forks and the holes', () => {
         for (const { walStart } of backups)
           if (kept.segments.some((segment) => segment.wal === walStart)) expect(gone).not.toContain(walStart)
         const bases = backups.filter(({ base }) => base)
-        const reach = (from: Archive) => {
+        const reach = (from: WalArchiveListing) => {
           try {
             const { label, timeline } = choosePitrBase(bases, { time: at(history.begins + later + 0.5) }, from)
             return { label, timeline }

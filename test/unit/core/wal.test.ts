@@ -2,21 +2,21 @@
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
 import {
-  type Archive,
-  branchesOf,
-  divergence,
+  type WalArchiveListing,
+  listBranchTimelines,
+  findDivergenceLsn,
   formatLsn,
   parseHistory,
   parseLsn,
   parseSegmentName,
-  runsOf,
-  segmentBefore,
-  segmentBytesFrom,
+  listContiguousRanges,
+  segmentNumberBefore,
+  inferSegmentBytes,
   segmentEnd,
   segmentName,
-  segmentOf,
+  segmentNumberAt,
   timelineAt,
-  wayOf,
+  listTimelineSpans,
 } from '../../../src/core/wal.ts'
 
 const MIB = 1024 * 1024
@@ -31,7 +31,7 @@ describe('positions and segments', () => {
   test('the segment of a name is the segment that was named, for every segment size', () => {
     fc.assert(
       fc.property(lsns, fc.integer({ min: 1, max: 0xffff_ffff }), sizes, (lsn, timeline, bytes) => {
-        const segment = { timeline, number: segmentOf(lsn, bytes) }
+        const segment = { timeline, number: segmentNumberAt(lsn, bytes) }
         expect(parseSegmentName(segmentName(segment, bytes), bytes)).toEqual(segment)
       }),
     )
@@ -40,8 +40,8 @@ describe('positions and segments', () => {
   test('the size of segments follows from a position and its name, unless that is the first of 4 GiB', () => {
     fc.assert(
       fc.property(lsns, sizes, (lsn, bytes) => {
-        const wal = segmentName({ timeline: 3, number: segmentOf(lsn, bytes) }, bytes)
-        const found = segmentBytesFrom([{ wal, lsn: formatLsn(lsn) }])
+        const wal = segmentName({ timeline: 3, number: segmentNumberAt(lsn, bytes) }, bytes)
+        const found = inferSegmentBytes([{ wal, lsn: formatLsn(lsn) }])
         expect(found ?? bytes).toBe(bytes)
         if (!wal.endsWith('00000000')) expect(found).toBe(bytes)
       }),
@@ -51,19 +51,19 @@ describe('positions and segments', () => {
   test('every position lies in its segment, and names sort as positions do', () => {
     fc.assert(
       fc.property(lsns, lsns, sizes, (a, b, bytes) => {
-        const at = segmentOf(a, bytes)
+        const at = segmentNumberAt(a, bytes)
         expect(a < segmentEnd(at, bytes) && a >= segmentEnd(at, bytes) - BigInt(bytes)).toBe(true)
-        const name = (lsn: bigint) => segmentName({ timeline: 3, number: segmentOf(lsn, bytes) }, bytes)
+        const name = (lsn: bigint) => segmentName({ timeline: 3, number: segmentNumberAt(lsn, bytes) }, bytes)
         expect(a <= b ? name(a) <= name(b) : name(a) >= name(b)).toBe(true)
       }),
     )
   })
 
   test("the names are PostgreSQL's", () => {
-    expect(segmentName({ timeline: 1, number: segmentOf(parseLsn('0/3000148')) })).toBe('000000010000000000000003')
-    expect(segmentName({ timeline: 0x2a, number: segmentOf(parseLsn('16/FF000000')) })).toBe('0000002A00000016000000FF')
+    expect(segmentName({ timeline: 1, number: segmentNumberAt(parseLsn('0/3000148')) })).toBe('000000010000000000000003')
+    expect(segmentName({ timeline: 0x2a, number: segmentNumberAt(parseLsn('16/FF000000')) })).toBe('0000002A00000016000000FF')
     // A record that ends at a boundary stands in the segment before it.
-    expect(segmentBefore(parseLsn('1/0'))).toBe(255)
+    expect(segmentNumberBefore(parseLsn('1/0'))).toBe(255)
     expect(parseSegmentName('0000000100000000000000FF')).toEqual({ timeline: 1, number: 255 })
     for (const other of ['00000002.history', '000000010000000000000008.partial', '000000010000000000000100', 'x'])
       expect(parseSegmentName(other)).toBeUndefined()
@@ -75,7 +75,7 @@ describe('positions and segments', () => {
   })
 })
 
-const archiveOf = (names: Record<number, number[]>, histories: Archive['histories'] = {}): Archive => ({
+const archiveOf = (names: Record<number, number[]>, histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
   segmentBytes: 16 * MIB,
   histories,
   segments: Object.entries(names).flatMap(([timeline, numbers]) =>
@@ -90,7 +90,7 @@ describe('runs', () => {
   test('runs and the holes between them are exactly what is there, whatever the order of the listing', () => {
     fc.assert(
       fc.property(fc.uniqueArray(fc.integer({ min: 0, max: 60 }), { minLength: 1 }), (numbers) => {
-        const runs = runsOf(1, archiveOf({ 1: numbers }))
+        const runs = listContiguousRanges(1, archiveOf({ 1: numbers }))
         const covered = runs.flatMap(({ first, last }) =>
           Array.from({ length: last.number - first.number + 1 }, (_, index) => first.number + index),
         )
@@ -103,13 +103,13 @@ describe('runs', () => {
 
   test("at a fork the child holds the segment of the fork, and its parent's later segments are on another way", () => {
     const archive = archiveOf({ 1: [3, 4, 5, 6, 7], 2: [5, 6] }, { 2: [{ timeline: 1, lsn: '0/5800000' }] })
-    expect(wayOf(2, archive)).toEqual([
+    expect(listTimelineSpans(2, archive)).toEqual([
       { timeline: 1, from: 0, to: 4 },
       { timeline: 2, from: 5, to: Number.POSITIVE_INFINITY },
     ])
-    expect(runsOf(2, archive)).toMatchObject([{ first: { timeline: 1, number: 3 }, last: { timeline: 2, number: 6 } }])
-    expect(branchesOf(archive)).toEqual([1, 2])
-    expect(branchesOf(archiveOf({ 1: [3, 4], 2: [5] }, archive.histories))).toEqual([2])
+    expect(listContiguousRanges(2, archive)).toMatchObject([{ first: { timeline: 1, number: 3 }, last: { timeline: 2, number: 6 } }])
+    expect(listBranchTimelines(archive)).toEqual([1, 2])
+    expect(listBranchTimelines(archiveOf({ 1: [3, 4], 2: [5] }, archive.histories))).toEqual([2])
   })
 
   test('a position belongs to the timeline that held it', () => {
@@ -124,14 +124,14 @@ describe('runs', () => {
       3: '1\t0/5000000\tx\n2\t0/7000000\ty\n',
       4: '1\t0/4000000\tx\n',
     })
-    expect(divergence(1, 2, histories)).toBe(parseLsn('0/5000000'))
-    expect(divergence(2, 3, histories)).toBe(parseLsn('0/7000000'))
-    expect(divergence(3, 4, histories)).toBe(parseLsn('0/4000000'))
-    expect(divergence(3, 1, histories)).toBe(parseLsn('0/5000000'))
-    expect(divergence(1, 9, { 9: [{ timeline: 8, lsn: '0/1' }] })).toBeUndefined()
+    expect(findDivergenceLsn(1, 2, histories)).toBe(parseLsn('0/5000000'))
+    expect(findDivergenceLsn(2, 3, histories)).toBe(parseLsn('0/7000000'))
+    expect(findDivergenceLsn(3, 4, histories)).toBe(parseLsn('0/4000000'))
+    expect(findDivergenceLsn(3, 1, histories)).toBe(parseLsn('0/5000000'))
+    expect(findDivergenceLsn(1, 9, { 9: [{ timeline: 8, lsn: '0/1' }] })).toBeUndefined()
   })
 })
 
-function parseHistories(texts: Record<number, string>): Archive['histories'] {
+function parseHistories(texts: Record<number, string>): WalArchiveListing['histories'] {
   return Object.fromEntries(Object.entries(texts).map(([timeline, text]) => [timeline, parseHistory(text)]))
 }

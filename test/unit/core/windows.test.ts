@@ -1,14 +1,14 @@
 import { describe, expect, it } from 'vitest'
-import { parseDates, parseSpan, stateAt, type Windows } from '../../../src/core/windows.ts'
+import { parseDateRange, parseWeeklyWindow, getWindowState, type WindowSchedule } from '../../../src/core/windows.ts'
 
-const windows = (open: string[], closed: string[] = [], timezone = 'UTC'): Windows => ({
-  open: open.map(parseSpan),
-  closed: closed.map(parseDates),
+const windows = (open: string[], closed: string[] = [], timezone = 'UTC'): WindowSchedule => ({
+  open: open.map(parseWeeklyWindow),
+  closed: closed.map(parseDateRange),
   timezone,
 })
 const at = (text: string) => new Date(`${text}:00Z`)
-const state = (given: Windows, when: string) => {
-  const { open, until } = stateAt(given, at(when))
+const state = (given: WindowSchedule, when: string) => {
+  const { open, until } = getWindowState(given, at(when))
   return `${open ? 'open' : 'closed'} until ${until?.toISOString().slice(0, 16) ?? 'further notice'}`
 }
 
@@ -53,10 +53,10 @@ describe('a window', () => {
     'Mon-Tue-Wed 22:00-23:00',
     'Mon 22:60-23:00',
   ])('"%s" is refused with examples', (text) => {
-    expect(() => parseSpan(text)).toThrow(/is not a window: .*write for example "daily 22:00-06:00"/)
+    expect(() => parseWeeklyWindow(text)).toThrow(/is not a window: .*write for example "daily 22:00-06:00"/)
   })
 
   it.each(['2026-12-32', '2026-12-26 to 2026-12-24', 'christmas', '2026-02-30'])('"%s" are no dates', (text) => {
-    expect(() => parseDates(text)).toThrow(/is not a date/)
+    expect(() => parseDateRange(text)).toThrow(/is not a date/)
   })
 })

@@ -1,6 +1,6 @@
 /** Each archive setting is judged by itself, with what would be right. */
 import { expect, test } from 'vitest'
-import { type ArchiveHealth, explainArchive } from '../../../src/drivers/postgres-physical/archive-health.ts'
+import { type ArchiveHealth, checkArchiveHealth } from '../../../src/drivers/postgres-physical/archive-health.ts'
 
 const command = 'pgbackrest --stanza=orders archive-push %p'
 const healthy: ArchiveHealth = {
@@ -15,7 +15,7 @@ const healthy: ArchiveHealth = {
   pendingBytes: 100,
 }
 const found = (change: Partial<ArchiveHealth>, rpoSeconds?: number) =>
-  explainArchive({ ...healthy, ...change }, { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }).filter(({ ok }) => !ok)
+  checkArchiveHealth({ ...healthy, ...change }, { command, ...(rpoSeconds === undefined ? {} : { rpoSeconds }) }).filter(({ ok }) => !ok)
 
 test('a healthy archive has no finding against it', () => {
   expect(found({})).toEqual([])
@@ -45,5 +45,5 @@ test('archive_timeout is held against the objective, and does not refuse', () =>
 test('a cluster that has archived nothing yet is told so, without a refusal', () => {
   const { lastArchivedWal, lastArchivedAt, ...fresh } = healthy
   expect([lastArchivedWal, lastArchivedAt]).toHaveLength(2)
-  expect(explainArchive(fresh, { command }).find(({ name }) => name === 'archiver')).toMatchObject({ ok: false, required: false })
+  expect(checkArchiveHealth(fresh, { command }).find(({ name }) => name === 'archiver')).toMatchObject({ ok: false, required: false })
 })

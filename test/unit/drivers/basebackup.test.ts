@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
 import { createTarReader } from '../../../src/drivers/postgres-basebackup/tar-reader.ts'
-import { planLog } from '../../../src/drivers/postgres-basebackup/old-log.ts'
+import { planWalPruning } from '../../../src/drivers/postgres-basebackup/old-log.ts'
 
 const BLOCK = 512
 
@@ -46,7 +46,11 @@ describe('the log that may go', () => {
   /** One segment a day, the oldest first. */
   const held = Array.from({ length: 30 }, (_, index) => ({ name: wal(index), archivedAt: ago(30 - index), storedBytes: 1, objects: [] }))
   const plan = (points: Manifest[], unsound: string[] = []) =>
-    planLog({ wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' }, { archive: 'shop', held, points, unsound, before: ago(5) }, now)
+    planWalPruning(
+      { wal: { archive: 'shop', earlier: [] }, pitrWindow: '7d' },
+      { archive: 'shop', held, points, unsound, before: ago(5) },
+      now,
+    )
 
   it('is all before the backup with which a recovery to the first moment of the window begins', () => {
     const { go, needed } = plan([point('a', 20, 10), point('b', 10, 20), point('c', 3, 27)])

@@ -1,7 +1,7 @@
 import type { ListObjectVersionsCommand } from '@aws-sdk/client-s3'
 import { expect, it } from 'vitest'
-import type { Bucket } from '../../../src/drivers/bucket/client.ts'
-import { byKey, listVersions } from '../../../src/drivers/bucket/version-listing.ts'
+import type { BucketClient } from '../../../src/drivers/bucket/client.ts'
+import { groupVersionsByKey, listVersions } from '../../../src/drivers/bucket/version-listing.ts'
 
 const version = (Key: string, VersionId: string, second: number) => ({ Key, VersionId, LastModified: new Date(second * 1000) })
 
@@ -18,12 +18,13 @@ it('lists all versions of a key that spans two pages, newest first, including de
   }
   const send = async ({ input: { KeyMarker = '', VersionIdMarker = '' } }: ListObjectVersionsCommand) =>
     pages[`${KeyMarker}/${VersionIdMarker}`]
-  const call: Bucket['call'] = (_action, _object, _signal, request) => request()
-  const bucket = { name: 'copies', client: { send }, call } as unknown as Bucket
+  const call: BucketClient['call'] = (_action, _object, _signal, request) => request()
+  const bucket = { name: 'copies', client: { send }, call } as unknown as BucketClient
   const context = { signal: new AbortController().signal, onProgress: () => {} }
 
   const found: [string, string[]][] = []
-  for await (const { key, versions } of byKey(listVersions(bucket, { prefix: '' }, context))) found.push([key, [...versions.keys()]])
+  for await (const { key, versions } of groupVersionsByKey(listVersions(bucket, { prefix: '' }, context)))
+    found.push([key, [...versions.keys()]])
   expect(found).toEqual([
     ['a', ['a1']],
     ['b', ['b3', 'b2', 'b1']],

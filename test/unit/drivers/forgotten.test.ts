@@ -2,7 +2,7 @@ import { chown, mkdir, mkdtemp, readdir, rm, stat, utimes } from 'node:fs/promis
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { markAsUsed, removeForgotten } from '../../../src/drivers/common/forgotten.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../../../src/drivers/common/forgotten.ts'
 import { until } from '../../../src/process/wait.ts'
 
 let root: string
@@ -24,7 +24,7 @@ it('removes what a killed worker left a day ago, and nothing that is used or is 
   await folder('holdfast-dump-dead')
   await folder('holdfast-restore-other')
   const used = await folder('holdfast-dump-alive')
-  const done = markAsUsed(used, 5)
+  const done = keepDirAlive(used, 5)
   await until(async () => (await stat(used)).mtimeMs > LONG_AGO.getTime() + 1000, { timeoutMs: 10_000, everyMs: 5, what: 'a sign of life' })
   done()
   const kept = ['holdfast-dump-alive', 'holdfast-restore-other']
@@ -32,7 +32,7 @@ it('removes what a killed worker left a day ago, and nothing that is used or is 
     await chown(await folder('holdfast-dump-foreign'), 12345, 12345)
     kept.push('holdfast-dump-foreign')
   }
-  await removeForgotten(root, 'holdfast-dump-')
+  await removeAbandonedDirs(root, 'holdfast-dump-')
   expect((await readdir(root)).sort()).toEqual(kept.sort())
-  await removeForgotten(join(root, 'nowhere'), 'holdfast-dump-')
+  await removeAbandonedDirs(join(root, 'nowhere'), 'holdfast-dump-')
 })

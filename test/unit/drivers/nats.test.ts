@@ -2,11 +2,17 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import type { StreamConfig } from '../../../src/drivers/nats/answers.ts'
 import { configDigest } from '../../../src/drivers/nats/facts.ts'
-import { continued } from '../../../src/drivers/nats/origins.ts'
-import { overlap } from '../../../src/drivers/nats/overlap.ts'
-import { createRanges, isIn } from '../../../src/drivers/nats/ranges.ts'
+import { withResumeSequences } from '../../../src/drivers/nats/origins.ts'
+import { doSubjectsOverlap } from '../../../src/drivers/nats/overlap.ts'
+import { createRanges, isInRanges } from '../../../src/drivers/nats/ranges.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
-import { holds, JOURNAL, matching, originsFirst, selected } from '../../../src/drivers/nats/select.ts'
+import {
+  describeStreamKind,
+  JOURNAL_STREAM_PREFIX,
+  filterByPattern,
+  sortOriginsFirst,
+  selectStreams,
+} from '../../../src/drivers/nats/select.ts'
 import { isOlder } from '../../../src/drivers/nats/versions.ts'
 
 const config = (name: string, more: Partial<StreamConfig> = {}): StreamConfig => ({
@@ -31,11 +37,11 @@ it.each([
   ['*.b.>', 'a.*.c', true],
   ['>', 'anything.at.all', true],
 ])('the subjects %s and %s overlap: %s', (a, b, expected) => {
-  expect([overlap(a, b), overlap(b, a)]).toEqual([expected, expected])
+  expect([doSubjectsOverlap(a, b), doSubjectsOverlap(b, a)]).toEqual([expected, expected])
 })
 
 describe('the order of streams', () => {
-  const names = (configs: StreamConfig[]) => originsFirst(configs).map(({ name }) => name)
+  const names = (configs: StreamConfig[]) => sortOriginsFirst(configs).map(({ name }) => name)
 
   it('has origins before whoever takes messages from them', () => {
     const mirror = config('A', { mirror: { name: 'M' } })
@@ -56,7 +62,7 @@ it('a set of sequences holds what was put into it, in whatever order', () => {
       const ranges = createRanges()
       for (const seq of sequences) ranges.add(seq)
       const all = ranges.all()
-      for (let seq = 0; seq <= 61; seq += 1) expect(isIn(all, seq)).toBe(sequences.includes(seq))
+      for (let seq = 0; seq <= 61; seq += 1) expect(isInRanges(all, seq)).toBe(sequences.includes(seq))
       for (const [index, [from]] of all.entries()) if (index > 0) expect(from).toBeGreaterThan((all[index - 1]?.[1] ?? 0) + 1)
     }),
   )
@@ -70,14 +76,19 @@ it('versions are compared by major and minor', () => {
 })
 
 it('buckets are called what their users call them', () => {
-  expect(['KV_a_b', 'OBJ_files', 'KV_', 'ORDERS'].map(holds)).toEqual(['key-value bucket a_b', 'object bucket files', 'stream', 'stream'])
+  expect(['KV_a_b', 'OBJ_files', 'KV_', 'ORDERS'].map(describeStreamKind)).toEqual([
+    'key-value bucket a_b',
+    'object bucket files',
+    'stream',
+    'stream',
+  ])
 })
 
 it('a pattern is its own letters, and * anything', () => {
   const names = ['A', 'A.B', 'AxB', 'KV_a+b']
-  expect(matching('A.B', names)).toEqual(['A.B'])
-  expect(matching('A*', names)).toEqual(['A', 'A.B', 'AxB'])
-  expect(matching('KV_*+*', names)).toEqual(['KV_a+b'])
+  expect(filterByPattern('A.B', names)).toEqual(['A.B'])
+  expect(filterByPattern('A*', names)).toEqual(['A', 'A.B', 'AxB'])
+  expect(filterByPattern('KV_*+*', names)).toEqual(['KV_a+b'])
 })
 
 it('a configuration is the same on a server that shows more fields, and another where something it says is', () => {
@@ -88,8 +99,8 @@ it('a configuration is the same on a server that shows more fields, and another 
 
 it('what a restore writes down for itself is no stream of the source', () => {
   const source = natsSource.parse({ driver: 'nats', repository: 'hot', servers: ['nats://n1:4222'] })
-  const all = ['A', `${JOURNAL}20251018_214530_manual`].map((name) => ({ config: config(name) }))
-  expect(selected(source, all).map((info) => info.config.name)).toEqual(['A'])
+  const all = ['A', `${JOURNAL_STREAM_PREFIX}20251018_214530_manual`].map((name) => ({ config: config(name) }))
+  expect(selectStreams(source, all).map((info) => info.config.name)).toEqual(['A'])
 })
 
 it('a server is named without a password', () => {
@@ -105,7 +116,9 @@ describe('where a sourcing stream goes on', () => {
     { name: 'O', filter_subject: 'a.>', seq: 10 },
   ]
   const starts = (last: number | undefined, options = {}) =>
-    continued(sourcing, positions, (stream) => (stream === 'O' ? last : undefined), options).sources?.map((source) => source.opt_start_seq)
+    withResumeSequences(sourcing, positions, (stream) => (stream === 'O' ? last : undefined), options).sources?.map(
+      (source) => source.opt_start_seq,
+    )
 
   it('is after what it has, and never beyond its restored origin; each filter by itself', () => {
     expect(starts(20)).toEqual([11, 21, undefined])
@@ -114,6 +127,6 @@ describe('where a sourcing stream goes on', () => {
 
   it('is known for all of its sources where it is restored itself', () => {
     expect(starts(20, { itself: true })).toEqual([11, 21, 8])
-    expect(continued(sourcing, [], () => 20, { itself: true }).notes).toEqual([])
+    expect(withResumeSequences(sourcing, [], () => 20, { itself: true }).notes).toEqual([])
   })
 })

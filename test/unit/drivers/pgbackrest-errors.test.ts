@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { explained } from '../../../src/drivers/postgres-physical/pgbackrest-errors.ts'
+import { translatePgbackrestError } from '../../../src/drivers/postgres-physical/pgbackrest-errors.ts'
 
 const WRITE_ERROR = "ERROR: [064]: raised from local-1 protocol: unable to write '/srv/data/base/1/1255'"
 
@@ -11,5 +11,5 @@ it.each([
   [': [5] Input/output error', 'PROCESS_FAILED'],
 ])('a write error that ends with "%s" is reported as %s', (reason, code) => {
   const error = new HoldfastError('PROCESS_FAILED', 'failed', { details: { exitCode: 64, stderr: `${WRITE_ERROR}${reason}\n` } })
-  expect(explained(error, 'orders')).toMatchObject({ code })
+  expect(translatePgbackrestError(error, 'orders')).toMatchObject({ code })
 })

@@ -1,7 +1,7 @@
 /** Which backups of a stanza that several sources share a source adopts. */
 import { expect, it } from 'vitest'
-import { createAdoption } from '../../../src/drivers/postgres-physical/adopt.ts'
-import type { Capturing } from '../../../src/drivers/postgres-physical/capture.ts'
+import { createImporter } from '../../../src/drivers/postgres-physical/adopt.ts'
+import type { PhysicalBackupSetup } from '../../../src/drivers/postgres-physical/capture.ts'
 import type { EngineBackup } from '../../../src/drivers/postgres-physical/engine.ts'
 import { contextFor } from '../../conformance/driver.ts'
 
@@ -16,8 +16,8 @@ const backup = (label: string, ...needs: string[]): Partial<EngineBackup> => ({
 })
 
 const find = (backups: Partial<EngineBackup>[], { known, own }: { known: string[]; own: string[] }) => {
-  const on = { engine: { stanza: 'main', info: async () => ({ systemId: '7', backups }) } } as unknown as Capturing
-  return createAdoption(on).find(contextFor(), [], new Set(known), new Set(own))
+  const on = { engine: { stanza: 'main', info: async () => ({ systemId: '7', backups }) } } as unknown as PhysicalBackupSetup
+  return createImporter(on).find(contextFor(), [], new Set(known), new Set(own))
 }
 
 it('a backup that builds on the point of another source is left for that one, and is not broken; others are adopted', async () => {

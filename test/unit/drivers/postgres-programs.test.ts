@@ -2,8 +2,8 @@ import { mkdir, mkdtemp, rm, symlink, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { choosePreload, preloadOf } from '../../../src/drivers/postgres-common/preload.ts'
-import { choose, type Installation, installations } from '../../../src/drivers/postgres-common/programs.ts'
+import { configurePreloadLibraries, readPreloadLibraries } from '../../../src/drivers/postgres-common/preload.ts'
+import { selectInstallation, type PostgresInstallation, listInstallations } from '../../../src/drivers/postgres-common/programs.ts'
 
 let root: string
 beforeAll(async () => {
@@ -26,14 +26,14 @@ describe('the programs of PostgreSQL', () => {
     const own = await install('own', '15.20')
     const wrapped = await install('usr/bin', '14.1', ['pg_wrapper'])
     await symlink(join(wrapped, 'pg_wrapper'), join(wrapped, 'pg_dump'))
-    expect(await installations([join(root, 'lib/*/bin')], `${wrapped}:${own}:${debian}:.`)).toEqual([
+    expect(await listInstallations([join(root, 'lib/*/bin')], `${wrapped}:${own}:${debian}:.`)).toEqual([
       { folder: debian, version: '15.18', server: true },
       { folder: client, version: '17.12', server: false },
       { folder: own, version: '15.20', server: true },
     ])
   })
 
-  const all: Installation[] = [
+  const all: PostgresInstallation[] = [
     { folder: '15', version: '15.18', server: true },
     { folder: '15 updated', version: '15.20', server: true },
     { folder: '16', version: '16.9', server: false },
@@ -48,13 +48,13 @@ describe('the programs of PostgreSQL', () => {
     ['a dump of 18 cannot be taken by older programs', { version: '18.6', newer: true }, undefined],
     ['the newest is taken where no version is known', {}, '17'],
   ])('%s', (_, need, folder) => {
-    expect(choose(all, need)?.folder).toBe(folder)
+    expect(selectInstallation(all, need)?.folder).toBe(folder)
   })
 })
 
 it('a private instance preloads pgaudit, but no library that is missing or could reach out', async () => {
   await install('audited/lib', '15.18', ['plpgsql.so', 'pgaudit.so', 'pg_net.so'])
   const versions = { 'extension pgaudit': '1.7', 'extension pg_stat_statements': '1.10', 'extension pg_net': '0.14' }
-  await choosePreload(root, join(root, 'audited/bin'), versions)
-  expect(await preloadOf(root)).toBe('pgaudit')
+  await configurePreloadLibraries(root, join(root, 'audited/bin'), versions)
+  expect(await readPreloadLibraries(root)).toBe('pgaudit')
 })

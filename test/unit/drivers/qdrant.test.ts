@@ -1,19 +1,21 @@
 import { describe, expect, it } from 'vitest'
 import { createUnorderedDigest } from '../../../src/drivers/common/unordered-digest.ts'
-import { canonicalJson, parseJson, pointOf } from '../../../src/drivers/qdrant/canonical.ts'
-import { selected } from '../../../src/drivers/qdrant/collections.ts'
+import { canonicalJson, parseJson, normalizePoint } from '../../../src/drivers/qdrant/canonical.ts'
+import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
 import { isNear } from '../../../src/drivers/qdrant/sample.ts'
-import { scroll } from '../../../src/drivers/qdrant/scroll.ts'
-import type { Server } from '../../../src/drivers/qdrant/server.ts'
-import { requirePromised, requireTakes } from '../../../src/drivers/qdrant/versions.ts'
+import { scrollPoints } from '../../../src/drivers/qdrant/scroll.ts'
+import type { QdrantServer } from '../../../src/drivers/qdrant/server.ts'
+import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/versions.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 
 describe('a point as text', () => {
   it('is the same whatever the order of keys, of the names of vectors and of the pairs of a sparse one', () => {
     const one = { id: 1, payload: { b: 1, a: [{ d: 1, c: 2 }] }, vector: { y: [1, 2], x: { indices: [9, 3], values: [0.9, 0.3] } } }
     const other = { vector: { x: { values: [0.3, 0.9], indices: [3, 9] }, y: [1, 2] }, payload: { a: [{ c: 2, d: 1 }], b: 1 }, id: 1 }
-    expect(canonicalJson(pointOf(one))).toBe(canonicalJson(pointOf(other)))
-    expect(canonicalJson(pointOf({ ...one, vector: { y: [2, 1] } }))).not.toBe(canonicalJson(pointOf({ ...one, vector: { y: [1, 2] } })))
+    expect(canonicalJson(normalizePoint(one))).toBe(canonicalJson(normalizePoint(other)))
+    expect(canonicalJson(normalizePoint({ ...one, vector: { y: [2, 1] } }))).not.toBe(
+      canonicalJson(normalizePoint({ ...one, vector: { y: [1, 2] } })),
+    )
   })
 
   it('keeps every digit of numbers of 64 bits, and keys that mean something to JavaScript', () => {
@@ -22,8 +24,8 @@ describe('a point as text', () => {
   })
 
   it('has no payload and an empty one for the same', () => {
-    expect(canonicalJson(pointOf({ id: 1, payload: null }))).toBe(
-      canonicalJson(pointOf({ id: 1, payload: {}, vector: {}, shard_key: null })),
+    expect(canonicalJson(normalizePoint({ id: 1, payload: null }))).toBe(
+      canonicalJson(normalizePoint({ id: 1, payload: {}, vector: {}, shard_key: null })),
     )
   })
 })
@@ -53,19 +55,21 @@ it('asks for fewer points at once where they are large, and for as many as it ma
   const limits: number[] = []
   let size = 0
   let served = 0
-  const scrollPoints = ({ limit }: { limit: number }) => {
+  const fakeScroll = ({ limit }: { limit: number }) => {
     limits.push(limit)
     const points = Array.from({ length: limit }, (_, n) => ({ id: served + n, payload: { text: 'x'.repeat(size) } }))
     served += limit
     return { points, next_page_offset: served < 5000 ? served : null }
   }
-  const server = { ask: async (_: string, request: (api: unknown) => unknown) => request({ scrollPoints }) } as unknown as Server
+  const server = {
+    ask: async (_: string, request: (api: unknown) => unknown) => request({ scrollPoints: fakeScroll }),
+  } as unknown as QdrantServer
   const all = async (bytes: number) => {
     limits.length = 0
     served = 0
     size = bytes
     let count = 0
-    for await (const _ of scroll(server, { collection: 'c', batchSize: 1000 })) count += 1
+    for await (const _ of scrollPoints(server, { collection: 'c', batchSize: 1000 })) count += 1
     return count
   }
   expect(await all(10)).toBe(served)
@@ -77,7 +81,7 @@ it('asks for fewer points at once where they are large, and for as many as it ma
 it('a collection is chosen by its own name or by an alias, and left out by either; what Holdfast makes never is one', () => {
   const names = ['docs_v1', 'docs_v2', 'tmp_1', 'holdfast_scratch_x']
   const aliases = [{ alias_name: 'docs', collection_name: 'docs_v2' }]
-  const chosen = (include: string[], exclude: string[] = []) => selected({ collections: { include, exclude } }, names, aliases)
+  const chosen = (include: string[], exclude: string[] = []) => selectCollections({ collections: { include, exclude } }, names, aliases)
   expect(chosen(['*'])).toEqual(['docs_v1', 'docs_v2', 'tmp_1'])
   expect(chosen(['docs'])).toEqual(['docs_v2'])
   expect(chosen(['*'], ['tmp_*', 'docs'])).toEqual(['docs_v1'])
@@ -93,7 +97,7 @@ it.each([
   ['1.19.0', '2.0.0', true, false],
 ])('snapshots of %s on %s: tried %s, over live data %s', (had, has, tried, promised) => {
   const manifest = { id: 'p', versions: { qdrant: had } } as unknown as Manifest
-  const takes = (require: typeof requireTakes) => {
+  const takes = (require: typeof requireSameOrNewerVersion) => {
     try {
       require(manifest, has, 'http://q')
       return true
@@ -101,5 +105,5 @@ it.each([
       return false
     }
   }
-  expect([takes(requireTakes), takes(requirePromised)]).toEqual([tried, promised])
+  expect([takes(requireSameOrNewerVersion), takes(requireCompatibleVersion)]).toEqual([tried, promised])
 })

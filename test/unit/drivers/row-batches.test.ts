@@ -1,14 +1,14 @@
 import { Readable } from 'node:stream'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { rowBatches } from '../../../src/drivers/postgres-logical/large-tables.ts'
+import { readRowBatches } from '../../../src/drivers/postgres-logical/large-tables.ts'
 
 const HEAD = 'SET row_security = off;\nCOPY public.t (a) FROM stdin;\n'
 
 async function batchesOf(script: string, chunkBytes: number, batchBytes: number): Promise<string[]> {
   const chunks = (script.match(new RegExp(`.{1,${chunkBytes}}`, 'gs')) ?? []).map((text) => Buffer.from(text))
   const batches: string[] = []
-  for await (const batch of rowBatches(Readable.from(chunks), batchBytes)) batches.push(batch.toString())
+  for await (const batch of readRowBatches(Readable.from(chunks), batchBytes)) batches.push(batch.toString())
   return batches
 }
 

@@ -1,12 +1,12 @@
 import { describe, expect, it } from 'vitest'
-import { readScript } from '../../../src/drivers/postgres-logical/script.ts'
+import { summarizeScript } from '../../../src/drivers/postgres-logical/script.ts'
 
 /** In pieces of every size: a line ends where it ends, wherever a chunk does. */
 async function* pieces(text: string, size: number): AsyncGenerator<Buffer> {
   const bytes = Buffer.from(text)
   for (let at = 0; at < bytes.length; at += size) yield bytes.subarray(at, at + size)
 }
-const read = (lines: string[], size = 7) => readScript(pieces(`${lines.join('\n')}\n`, size))
+const read = (lines: string[], size = 7) => summarizeScript(pieces(`${lines.join('\n')}\n`, size))
 
 describe('a script of pg_dump', () => {
   it.each([1, 3, 64, 100_000])('is read the same in pieces of %i bytes', async (size) => {
@@ -51,7 +51,7 @@ describe('a script of pg_dump', () => {
       for (let piece = 0; piece < 64; piece++) yield Buffer.alloc(1024 * 1024, 'a')
       yield Buffer.from('\n\\.\nCREATE SCHEMA after;\nCREATE TABLE after.x (y int);\n')
     }
-    expect(await readScript(long())).toMatchObject({ filled: 1, tables: 1, missingSchemas: [] })
+    expect(await summarizeScript(long())).toMatchObject({ filled: 1, tables: 1, missingSchemas: [] })
   })
 
   it('names the schemas that its tables need and that it does not make', async () => {

@@ -1,9 +1,9 @@
 import { describe, expect, it } from 'vitest'
-import { takenAt } from '../../../src/drivers/common/taken-at.ts'
+import { inferBackupTime } from '../../../src/drivers/common/taken-at.ts'
 
 const modified = new Date('2025-10-20T09:30:00Z')
 const now = new Date('2025-10-21T00:00:00Z')
-const at = (name: string, recorded?: string) => takenAt({ name, recorded, modified }, now)?.at.toISOString()
+const at = (name: string, recorded?: string) => inferBackupTime({ name, recorded, modified }, now)?.at.toISOString()
 
 describe('when a backup was taken', () => {
   it.each([
@@ -32,13 +32,13 @@ describe('when a backup was taken', () => {
     expect(at('20250231.dump')).toBe(modified.toISOString())
     expect(at('invoice-120251018_2145300.dump')).toBe(modified.toISOString())
     expect(at('20251022_000000.dump')).toBe(modified.toISOString())
-    expect(takenAt({ name: 'backup.dump', modified: new Date('2030-01-01') }, now)).toBeUndefined()
+    expect(inferBackupTime({ name: 'backup.dump', modified: new Date('2030-01-01') }, now)).toBeUndefined()
   })
 
   it('says what is not sure of it', () => {
-    expect(takenAt({ name: '2025-10-18T21:45:30Z.dump', modified }, now)?.warning).toBeUndefined()
-    expect(takenAt({ name: '20251018_214530.dump', modified }, now)?.warning).toMatch(/without a time zone/)
-    expect(takenAt({ name: '20251018.dump', modified }, now)?.warning).toMatch(/only a date/)
-    expect(takenAt({ name: 'x.dump', modified }, now)?.warning).toMatch(/last change/)
+    expect(inferBackupTime({ name: '2025-10-18T21:45:30Z.dump', modified }, now)?.warning).toBeUndefined()
+    expect(inferBackupTime({ name: '20251018_214530.dump', modified }, now)?.warning).toMatch(/without a time zone/)
+    expect(inferBackupTime({ name: '20251018.dump', modified }, now)?.warning).toMatch(/only a date/)
+    expect(inferBackupTime({ name: 'x.dump', modified }, now)?.warning).toMatch(/last change/)
   })
 })

@@ -1,13 +1,13 @@
 import { expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { openRunsNotes } from '../../../src/drivers/temporal/recreate.ts'
+import { describeOpenRuns } from '../../../src/drivers/temporal/recreate.ts'
 
 const manifestWith = (inventory: object) => ({ source: 'shop', id: 'x', inventory, consistency: { bundles: {} } }) as unknown as Manifest
 
 it('a restore has no note about open runs if the backup found none', () => {
-  expect(openRunsNotes(manifestWith({ 'open runs': { histories: 0 } }))).toEqual([])
+  expect(describeOpenRuns(manifestWith({ 'open runs': { histories: 0 } }))).toEqual([])
 })
 
 it('a restore reports that the histories of open runs were excluded from the backup', () => {
-  expect(openRunsNotes(manifestWith({}))).toEqual(['open runs are not restarted, and this recovery point does not have their histories'])
+  expect(describeOpenRuns(manifestWith({}))).toEqual(['open runs are not restarted, and this recovery point does not have their histories'])
 })

@@ -3,8 +3,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Writer } from 'protobufjs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { examine, statusOf } from '../../../src/drivers/temporal/history.ts'
-import { inOrder } from '../../../src/drivers/common/in-order.ts'
+import { inspectHistory, getRunStatus } from '../../../src/drivers/temporal/history.ts'
+import { mapOrdered } from '../../../src/drivers/common/in-order.ts'
 import { EventType, History } from '../../../src/temporal/messages.ts'
 import { readBundle } from '../../../src/drivers/temporal/read-bundle.ts'
 
@@ -37,7 +37,7 @@ function work() {
 describe('work in order', () => {
   it('gives results in the order of the things, whichever ends first, and begins no more than its width', async () => {
     const { state, start } = work()
-    const results = all(inOrder(from([1, 2, 3, 4, 5]), { width: 2, weight: () => 0, most: 1 }, start))
+    const results = all(mapOrdered(from([1, 2, 3, 4, 5]), { width: 2, weight: () => 0, most: 1 }, start))
     for (const wanted of [2, 1, 4, 3, 5]) {
       await expect.poll(() => state.open.has(wanted)).toBe(true)
       state.open.get(wanted)?.()
@@ -56,7 +56,7 @@ describe('work in order', () => {
       running -= 1
       return item
     }
-    expect(await all(inOrder(from([1, 9, 1, 1]), { width: 4, weight: (item) => item, most: 5 }, heavy))).toEqual([1, 9, 1, 1])
+    expect(await all(mapOrdered(from([1, 9, 1, 1]), { width: 4, weight: (item) => item, most: 5 }, heavy))).toEqual([1, 9, 1, 1])
     expect(seen[1]).toBe(1)
   })
 
@@ -67,13 +67,13 @@ describe('work in order', () => {
     }
     const seen: number[] = []
     const failed = async () => {
-      for await (const item of inOrder(from([1, 2, 3]), { width: 3, weight: () => 0, most: 1 }, failing)) seen.push(item)
+      for await (const item of mapOrdered(from([1, 2, 3]), { width: 3, weight: () => 0, most: 1 }, failing)) seen.push(item)
     }
     await expect(failed()).rejects.toThrow('two')
     expect(seen).toEqual([1])
     let ended = false
     const { state, start } = work()
-    const early = inOrder(
+    const early = mapOrdered(
       from([1, 2, 3], () => (ended = true)),
       { width: 2, weight: () => 0, most: 1 },
       start,
@@ -119,7 +119,7 @@ describe('a bundle', () => {
 describe('a history', () => {
   const { EVENT_TYPE_WORKFLOW_EXECUTION_STARTED: started, EVENT_TYPE_TIMER_STARTED: timer } = EventType
   const problemOf = (...events: [id: number, type: number][]) =>
-    examine(History.encode({ events: events.map(([id, eventType]) => ({ eventId: id as never, eventType })) }).finish()).problem
+    inspectHistory(History.encode({ events: events.map(([id, eventType]) => ({ eventId: id as never, eventType })) }).finish()).problem
 
   it('is whole only with all its events, from its start on', () => {
     expect(problemOf([1, started], [2, timer], [3, timer])).toBeUndefined()
@@ -127,11 +127,11 @@ describe('a history', () => {
     expect(problemOf([2, started], [3, timer])).toBe('in the place of event 1 is event 2')
     expect(problemOf([1, timer])).toBe('it does not begin with its start')
     expect(problemOf()).toBe('it has no events')
-    expect(examine(Buffer.from([0x0a, 0x7f, 1])).problem).toMatch(/cannot be decoded/)
+    expect(inspectHistory(Buffer.from([0x0a, 0x7f, 1])).problem).toMatch(/cannot be decoded/)
   })
 
   it('says by its last event how the run ended', () => {
-    expect(statusOf({ eventType: EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TIMED_OUT })).toBe('TimedOut')
-    expect(statusOf({ eventType: timer })).toBe('Running')
+    expect(getRunStatus({ eventType: EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TIMED_OUT })).toBe('TimedOut')
+    expect(getRunStatus({ eventType: timer })).toBe('Running')
   })
 })

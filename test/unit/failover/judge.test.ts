@@ -1,7 +1,7 @@
 /** Who moves where, for every state that a pair can be in when somebody asks. */
 import { describe, expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { judge, type Question } from '../../../src/failover/judge.ts'
+import { decideFailover, type FailoverPlanInput } from '../../../src/failover/judge.ts'
 
 const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFacts => ({
   reachable: true,
@@ -15,9 +15,9 @@ const facts = (role: SiteFacts['role'], more: Partial<SiteFacts> = {}): SiteFact
   ...more,
 })
 const GONE = facts('down', { reachable: false, walReadable: false, why: 'activity ScheduleToStart timeout' })
-const ask = (mode: Question['mode'], east: SiteFacts, west: SiteFacts) =>
-  judge({ group: 'orders', mode, home: 'east', facts: { east, west } })
-const refusal = (mode: Question['mode'], east: SiteFacts, west: SiteFacts) => {
+const ask = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) =>
+  decideFailover({ group: 'orders', mode, home: 'east', facts: { east, west } })
+const refusal = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) => {
   try {
     ask(mode, east, west)
   } catch (error) {
@@ -25,7 +25,7 @@ const refusal = (mode: Question['mode'], east: SiteFacts, west: SiteFacts) => {
   }
   throw new Error('it was not refused')
 }
-const blocked = (mode: Question['mode'], east: SiteFacts, west: SiteFacts) =>
+const blocked = (mode: FailoverPlanInput['mode'], east: SiteFacts, west: SiteFacts) =>
   ask(mode, east, west)
     .findings.filter(({ ok, blocks }) => blocks && !ok)
     .map(({ name }) => name)

@@ -1,12 +1,12 @@
 /** Whose consumers a switch would leave without a word. */
 import { expect, it } from 'vitest'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
-import { leftSlots } from '../../../src/failover/left-slots.ts'
+import { checkMissingSlots } from '../../../src/failover/left-slots.ts'
 
 const FACTS: SiteFacts = { reachable: true, running: true, role: 'standby', pinned: false, epoch: 0, walReadable: true, streaming: true }
 const slot = (name: string, kind: 'logical' | 'physical' = 'logical', synced = false) => ({ name, kind, synced })
 const told = (east: Partial<SiteFacts>, west: Partial<SiteFacts> = {}) =>
-  leftSlots({ from: 'east', to: 'west', own: 'pair', facts: { east: { ...FACTS, ...east }, west: { ...FACTS, ...west } } })
+  checkMissingSlots({ from: 'east', to: 'west', own: 'pair', facts: { east: { ...FACTS, ...east }, west: { ...FACTS, ...west } } })
 
 it('names the slots that the new primary will not have, and what to do', () => {
   const [finding] = told({ slots: [slot('cdc'), slot('pair', 'physical'), slot('third', 'physical')] }, { slots: [slot('cdc')] })

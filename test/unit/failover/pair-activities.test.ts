@@ -3,7 +3,7 @@ import { mkdtemp, readFile, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { createPairActivities } from '../../../activities/pair.ts'
+import { createFailoverActivities } from '../../../activities/pair.ts'
 import type { Config } from '../../../src/config/schema.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { SiteFacts } from '../../../src/contract/failover.ts'
@@ -35,7 +35,7 @@ failoverGroups:
 `,
     'holdfast.yaml',
   )
-const activities = (config: Config) => createPairActivities({ config } as Parameters<typeof createPairActivities>[0])
+const activities = (config: Config) => createFailoverActivities({ config } as Parameters<typeof createFailoverActivities>[0])
 
 describe('a fence by command', () => {
   const commands = (name: string, release = '') =>

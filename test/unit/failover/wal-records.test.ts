@@ -1,6 +1,13 @@
 /** The parsers of the log, on what pg_waldump 15 printed. */
 import { expect, test } from 'vitest'
-import { forkPoint, formatLsn, historyName, parseLsn, segmentName, xidPrecedes } from '../../../src/failover/database/wal-position.ts'
+import {
+  findBranchLsn,
+  formatLsn,
+  historyFileName,
+  parseLsn,
+  segmentName,
+  xidPrecedes,
+} from '../../../src/failover/database/wal-position.ts'
 import { createTally, parseChange, parseRecord } from '../../../src/failover/database/wal-records.ts'
 
 /** Recorded: a commit before the fork, one with a subtransaction and one undone, an update, a delete, a prepared one, a rollback, a moved row. */
@@ -68,8 +75,8 @@ test('the lines of later versions are read as well', () => {
 
 test('a fork is where the history says that the timeline was left', () => {
   const history = '1\t0/5000148\tno recovery target specified\n\n2\t0/70000A0\tno recovery target specified\n'
-  expect([forkPoint(history, 1), forkPoint(history, 2), forkPoint(history, 3)]).toEqual(['0/5000148', '0/70000A0', undefined])
-  expect(historyName(26)).toBe('0000001A.history')
+  expect([findBranchLsn(history, 1), findBranchLsn(history, 2), findBranchLsn(history, 3)]).toEqual(['0/5000148', '0/70000A0', undefined])
+  expect(historyFileName(26)).toBe('0000001A.history')
 })
 
 test('positions, segment names and the order of transaction ids', () => {

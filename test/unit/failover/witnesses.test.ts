@@ -3,7 +3,7 @@ import { spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { expect, onTestFinished, test } from 'vitest'
 import type { Site } from '../../../src/failover/database/site.ts'
-import { knock, openWitnesses } from '../../../src/failover/database/witnesses.ts'
+import { probePort, openConnectionProbes } from '../../../src/failover/database/witnesses.ts'
 
 /** Takes connections without a word, and dies `ms` after it is told to. HELLO and ANSWER are said at once, and when asked. */
 const SILENT = `
@@ -32,7 +32,7 @@ async function silentServer(says: { HELLO?: string; ANSWER?: string } = {}) {
 
 test('a connection that ended while this process was held up beyond its patience is found dead', async () => {
   const { child, site } = await silentServer()
-  const witnesses = await openWitnesses(site)
+  const witnesses = await openConnectionProbes(site)
   expect(witnesses).toMatchObject({ socket: 'open', session: 'none' })
   child.stdin.write('300')
   const survivors = witnesses.survivors(500)
@@ -44,12 +44,12 @@ test('a connection that ended while this process was held up beyond its patience
 
 test('a connection that neither answers nor ends counts as alive; a port without a server refuses', async () => {
   const { child, site } = await silentServer()
-  const witnesses = await openWitnesses(site)
+  const witnesses = await openConnectionProbes(site)
   expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])
-  expect(await knock(site)).toBe('open')
+  expect(await probePort(site)).toBe('open')
   child.kill('SIGKILL')
   await once(child, 'exit')
-  expect(await knock(site)).toBe('refused')
+  expect(await probePort(site)).toBe('refused')
   witnesses.close()
 })
 
@@ -66,7 +66,7 @@ test.each([
   ['that another one crashed', said('N', '57P02')],
 ])('last words that a dying backend left unread, %s, are no sign of life', async (_, HELLO) => {
   const { child, site } = await silentServer({ HELLO })
-  const witnesses = await openWitnesses(site)
+  const witnesses = await openConnectionProbes(site)
   child.kill('SIGKILL')
   await once(child, 'exit')
   expect(await witnesses.survivors(5_000)).toEqual([])
@@ -80,7 +80,7 @@ test.each([
   ['asks for a password', { ANSWER: Buffer.from('R\0\0\0\x08\0\0\0\x03').toString('hex') }],
 ])('one that %s is alive', async (_, says) => {
   const { site } = await silentServer(says)
-  const witnesses = await openWitnesses(site)
+  const witnesses = await openConnectionProbes(site)
   expect(await witnesses.survivors(300)).toEqual(['the socket opened before'])
   witnesses.close()
 })

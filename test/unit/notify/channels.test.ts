@@ -1,7 +1,7 @@
 /** Each kind of channel against a server that takes what it is sent. */
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
-import type { Message } from '../../../src/contract/notify.ts'
-import { ping, send } from '../../../src/notify/send.ts'
+import type { NotificationMessage } from '../../../src/contract/notify.ts'
+import { sendPing, send } from '../../../src/notify/send.ts'
 import { headerOf, type HttpReceiver, type MailServer, startHttpReceiver, startMailServer } from '../../support/receivers.ts'
 import { configOf, message } from './support.ts'
 
@@ -21,9 +21,9 @@ afterEach(() => {
   mail.mails.length = 0
 })
 
-const through = (channel: string, more: Partial<Message> = {}) =>
+const through = (channel: string, more: Partial<NotificationMessage> = {}) =>
   send(configOf(`{ privateAddresses: true, channels: { ops: ${channel} } }`), { ...message, ...more })
-const posted = async (channel: string, more?: Partial<Message>) => {
+const posted = async (channel: string, more?: Partial<NotificationMessage>) => {
   await through(channel, more)
   return receiver.received.at(-1)
 }
@@ -217,8 +217,8 @@ describe('a sign of life', () => {
       `{ privateAddresses: true, heartbeat: "${receiver.url}/beat" }`,
       `{ orders: { driver: files, root: /etc, repository: hot, ping: "${receiver.url}/uuid" } }`,
     )
-    for (const signal of ['start', 'success', 'fail'] as const) await ping(config, { source: 'orders', signal })
-    await ping(config, { signal: 'success' })
+    for (const signal of ['start', 'success', 'fail'] as const) await sendPing(config, { source: 'orders', signal })
+    await sendPing(config, { signal: 'success' })
     expect(receiver.received.map(({ path }) => path)).toEqual(['/uuid/start', '/uuid', '/uuid/fail', '/beat'])
   })
 })

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { GroupOverview } from '../../../src/state/groups.ts'
 import { groupIncidents } from '../../../src/notify/groups.ts'
-import { dueNow } from '../../../src/notify/look.ts'
+import { planNotifications } from '../../../src/notify/look.ts'
 import { failedRuns } from '../../../src/state/failed-runs.ts'
 import { runIncidents } from '../../../src/notify/runs.ts'
 import { healthIncidents } from '../../../src/notify/health.ts'
@@ -121,7 +121,9 @@ describe('a failover', () => {
     const waiting = [{ run, text: ['east to west'], commands: ['holdfast approve failover/shop --plan ab --reason <text>'] }]
     const incidents = groupIncidents(overviewOf({ groups: [group], runs: [run], waiting }), config, new Map())
     expect(incidents).toMatchObject([{ id: 'switch/shop', state: 'waiting', text: { commands: [expect.stringContaining('approve')] } }])
-    expect(dueNow({ overview: overviewOf({ groups: [group], runs: [run], waiting }), reasons: new Map() }, config).messages).toHaveLength(3)
+    expect(
+      planNotifications({ overview: overviewOf({ groups: [group], runs: [run], waiting }), reasons: new Map() }, config).messages,
+    ).toHaveLength(3)
   })
 
   it('that is still being checked is not told: it may be refused', () => {

@@ -1,17 +1,17 @@
 import { describe, expect, it } from 'vitest'
-import { pingsOf } from '../../../src/notify/pings.ts'
-import type { RunSeen } from '../../../src/state/overview.ts'
+import { planPings } from '../../../src/notify/pings.ts'
+import type { RunListing } from '../../../src/state/overview.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf('{}', '{ orders: { driver: files, root: /etc, repository: hot, ping: "https://hc.example/uuid" } }')
 const running = (id: string) => runOf('backup', { workflowId: id, endedAt: undefined, outcome: 'running' } as object)
-const ended = (id: string, more: Partial<RunSeen> = {}) => runOf('backup', { workflowId: id, outcome: 'success', ...more })
+const ended = (id: string, more: Partial<RunListing> = {}) => runOf('backup', { workflowId: id, outcome: 'success', ...more })
 
 describe('a service that waits for backups', () => {
   it('hears once that one began, and once how it ended', () => {
     let pinged: Record<string, string> = {}
-    const look = (runs: RunSeen[], sources = [well]) => {
-      const due = pingsOf(overviewOf({ runs, sources }), config, { pinged, since: minutesLater(-60) })
+    const look = (runs: RunListing[], sources = [well]) => {
+      const due = planPings(overviewOf({ runs, sources }), config, { pinged, since: minutesLater(-60) })
       pinged = { ...pinged, ...Object.fromEntries(due.map(({ source, state }) => [source, state])) }
       return due.map(({ signal }) => signal)
     }
@@ -24,8 +24,8 @@ describe('a service that waits for backups', () => {
 
   it('hears nothing of backups that ended before anybody watched, and of those that were cancelled', () => {
     const before = { pinged: {}, since: minutesLater(0) }
-    expect(pingsOf(overviewOf({ runs: [ended('a')] }), config, before)).toEqual([])
+    expect(planPings(overviewOf({ runs: [ended('a')] }), config, before)).toEqual([])
     const cancelled = [ended('a', { outcome: 'cancelled' })]
-    expect(pingsOf(overviewOf({ runs: cancelled }), config, { ...before, since: minutesLater(-60) })).toEqual([])
+    expect(planPings(overviewOf({ runs: cancelled }), config, { ...before, since: minutesLater(-60) })).toEqual([])
   })
 })

@@ -1,10 +1,10 @@
 /** Messages about a shrink, from recovery points that the real shrink guard has checked. */
 import { expect, it } from 'vitest'
-import type { Message, Watch } from '../../../src/contract/notify.ts'
+import type { NotificationMessage, NotifyState } from '../../../src/contract/notify.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { checkShrink } from '../../../src/core/shrink.ts'
-import { dueNow } from '../../../src/notify/look.ts'
-import { overviewOf as factsOf } from '../../../src/state/overview.ts'
+import { planNotifications } from '../../../src/notify/look.ts'
+import { buildSourceFacts as factsOf } from '../../../src/state/overview.ts'
 import { point, proved } from '../../support/retention.ts'
 import { configOf, overviewOf } from './support.ts'
 
@@ -13,15 +13,19 @@ const config = configOf('{ channels: { chat: { type: slack, url: "https://hooks.
 /** Takes one verified backup per size, a day apart, and returns the messages of two checks after each. */
 function backUpAndNotify(sizes: number[]) {
   const points: PointSummary[] = []
-  const sent: Message[] = []
-  let watch: Watch | undefined
+  const sent: NotificationMessage[] = []
+  let watch: NotifyState | undefined
   for (const [index, sizeBytes] of sizes.entries()) {
     const taken = point(sizes.length - index, { sizeBytes, ...proved })
     points.unshift({ ...taken, ...checkShrink(taken, points, 0.5) })
     for (const hoursLater of [1, 12]) {
       const now = Date.parse(taken.createdAt) + hoursLater * 3_600_000
       const sources = [factsOf('orders', { driver: 'files', points, runs: [], now })]
-      const due = dueNow({ overview: overviewOf({ sources, at: new Date(now).toISOString() }), reasons: new Map() }, config, watch)
+      const due = planNotifications(
+        { overview: overviewOf({ sources, at: new Date(now).toISOString() }), reasons: new Map() },
+        config,
+        watch,
+      )
       watch = due.watch
       for (const { id, channel, state } of due.messages)
         for (const thread of watch.threads.filter((one) => one.id === id)) thread.told[channel] = state

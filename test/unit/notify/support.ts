@@ -1,10 +1,10 @@
 /** Configurations and states for the rules of messages. */
-import { nothingSeen } from '../../../scripts/sample-page.ts'
+import { emptyObservations } from '../../../scripts/sample-page.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 import type { Config } from '../../../src/config/schema.ts'
-import type { Message } from '../../../src/contract/notify.ts'
+import type { NotificationMessage } from '../../../src/contract/notify.ts'
 import { assessHealth } from '../../../src/state/health.ts'
-import type { Observations, Overview, RunSeen, SourceFacts } from '../../../src/state/overview.ts'
+import type { Observations, Overview, RunListing, SourceFacts } from '../../../src/state/overview.ts'
 
 const SITE = '{ host: h, address: a, dataDir: /d, supervisor: { start: [a], stop: [a], mask: [a], unmask: [a] } }'
 
@@ -48,7 +48,7 @@ export const well: SourceFacts = {
 }
 export const stale: SourceFacts = { ...well, fresh: false, ageHours: 26 }
 
-export const runOf = (type: string, more: Partial<RunSeen> = {}): RunSeen => ({
+export const runOf = (type: string, more: Partial<RunListing> = {}): RunListing => ({
   workflowId: `${type}/orders/2026-01-15T11:50:00.000Z`,
   type,
   about: 'orders',
@@ -59,9 +59,9 @@ export const runOf = (type: string, more: Partial<RunSeen> = {}): RunSeen => ({
 })
 
 export const overviewOf = (more: Partial<Observations> = {}): Overview =>
-  assessHealth({ ...nothingSeen(), at: AT, sources: [well], ...more })
+  assessHealth({ ...emptyObservations(), at: AT, sources: [well], ...more })
 
-export const message: Message = {
+export const message: NotificationMessage = {
   channel: 'ops',
   event: 'opened',
   first: true,

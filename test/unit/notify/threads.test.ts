@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
-import type { Due, Watch } from '../../../src/contract/notify.ts'
-import { dueNow } from '../../../src/notify/look.ts'
+import type { PendingNotifications, NotifyState } from '../../../src/contract/notify.ts'
+import { planNotifications } from '../../../src/notify/look.ts'
 import type { Observations } from '../../../src/state/overview.ts'
 import { CHANNELS, configOf, minutesLater, overviewOf, runOf, stale, well } from './support.ts'
 
@@ -11,17 +11,17 @@ const waiting = { run: runOf('restore', { outcome: 'waiting' }), text: ['delete 
 interface Story {
   /** Looks at the state so many minutes after noon, and sends what is due; a channel in `down` takes nothing. */
   look(minutes: number, state: Partial<Observations>, how?: { down?: string[]; silent?: [string, string][] }): string[]
-  watch(): Watch | undefined
+  watch(): NotifyState | undefined
 }
 
 /** Plays the part of the workflow: what was sent is remembered. */
 function storyOf(told: Config = config): Story {
-  let watch: Watch | undefined
+  let watch: NotifyState | undefined
   return {
     watch: () => watch,
     look(minutes, state, { down = [], silent = [] } = {}) {
       const overview = overviewOf({ at: minutesLater(minutes), silent: Object.fromEntries(silent), ...state })
-      const due: Due = dueNow({ overview, reasons: new Map() }, told, watch)
+      const due: PendingNotifications = planNotifications({ overview, reasons: new Map() }, told, watch)
       const unsent = []
       for (const { channel, key, state: now, title } of due.messages) {
         const thread = due.watch.threads.find((one) => one.key === key)

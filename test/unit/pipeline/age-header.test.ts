@@ -5,8 +5,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { fileKeyOf, headerFor, headerLength, readHeader } from '../../../src/pipeline/age-header.ts'
-import { identitiesIn, recipientBytes } from '../../../src/pipeline/age-keys.ts'
+import { unwrapFileKey, buildAgeHeader, findHeaderLength, readAgeHeader } from '../../../src/pipeline/age-header.ts'
+import { readAgeIdentities, decodeRecipient } from '../../../src/pipeline/age-keys.ts'
 import { run } from '../../../src/process/run.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
@@ -40,13 +40,13 @@ async function openedBy(identity: Identity, file: Buffer): Promise<Buffer> {
   return readFile(output)
 }
 
-const headerOf = (file: Buffer) => file.subarray(0, headerLength(file))
-const keyOf = async (file: Buffer, identity: Identity) => fileKeyOf(headerOf(file), await identitiesIn(identity.file), 'it')
+const headerOf = (file: Buffer) => file.subarray(0, findHeaderLength(file))
+const keyOf = async (file: Buffer, identity: Identity) => unwrapFileKey(headerOf(file), await readAgeIdentities(identity.file), 'it')
 /** The same payload, for others. */
 async function rewrapped(file: Buffer, by: Identity, recipients: string[]): Promise<Buffer> {
   const fileKey = await keyOf(file, by)
   if (!fileKey) throw new Error('not opened')
-  return Buffer.concat([headerFor(fileKey, recipients), file.subarray(headerLength(file))])
+  return Buffer.concat([buildAgeHeader(fileKey, recipients), file.subarray(findHeaderLength(file))])
 }
 
 describe('a header that was made anew before the same payload', () => {
@@ -64,7 +64,7 @@ describe('a header that was made anew before the same payload', () => {
 
   it('gives nobody anything to compare: each is other bytes', async () => {
     const fileKey = (await keyOf(stored, old)) as Buffer
-    expect(headerFor(fileKey, [next.recipient]).equals(headerFor(fileKey, [next.recipient]))).toBe(false)
+    expect(buildAgeHeader(fileKey, [next.recipient]).equals(buildAgeHeader(fileKey, [next.recipient]))).toBe(false)
   })
 })
 
@@ -84,8 +84,8 @@ describe('the file key of a header that age made', () => {
     // The stanza of the other recipient: ours still opens, and only the code at the end says that something is wrong.
     const lines = forTwo.toString('latin1').split('\n')
     lines[4] = `${lines[4]?.startsWith('A') ? 'B' : 'A'}${lines[4]?.slice(1)}`
-    const identities = await identitiesIn(old.file)
-    expect(() => fileKeyOf(Buffer.from(lines.join('\n'), 'latin1'), identities, 'data/database')).toThrow(
+    const identities = await readAgeIdentities(old.file)
+    expect(() => unwrapFileKey(Buffer.from(lines.join('\n'), 'latin1'), identities, 'data/database')).toThrow(
       expect.objectContaining({ code: 'INTEGRITY', object: 'data/database' }),
     )
   })
@@ -96,8 +96,8 @@ describe('a stored object', () => {
     const store = createMemoryStore()
     await store.put('a', stored, { ifAbsent: true })
     const pieces = Array.from({ length: 100 }, (_, n) => stored.subarray(n * 7, n * 7 + 7))
-    expect((await readHeader(store, 'a')).equals(headerOf(stored))).toBe(true)
-    expect((await readHeader({ ...store, get: async () => Readable.from(pieces) }, 'a')).equals(headerOf(stored))).toBe(true)
+    expect((await readAgeHeader(store, 'a')).equals(headerOf(stored))).toBe(true)
+    expect((await readAgeHeader({ ...store, get: async () => Readable.from(pieces) }, 'a')).equals(headerOf(stored))).toBe(true)
   })
 
   it.each([
@@ -107,15 +107,15 @@ describe('a stored object', () => {
   ])('that %s is said to be that', async (_, body) => {
     const store = createMemoryStore()
     await store.put('a', body(), { ifAbsent: true })
-    await expect(readHeader(store, 'a')).rejects.toMatchObject({ code: 'INTEGRITY', object: 'a' })
+    await expect(readAgeHeader(store, 'a')).rejects.toMatchObject({ code: 'INTEGRITY', object: 'a' })
   })
 })
 
 describe('a key that Holdfast cannot compute with', () => {
   it('is refused as a recipient, by name', () => {
     const plugin = 'age1yubikey1qgfypfzs6ml3vl7yc7vj2txanf4yhy3ydqkexgx5kphnvhs7zuxnjzftlnk'
-    expect(() => recipientBytes(plugin)).toThrow(expect.objectContaining({ code: 'CONFIG_INVALID', object: plugin }))
-    expect(() => recipientBytes(`${old.recipient.slice(0, -1)}${old.recipient.endsWith('q') ? 'p' : 'q'}`)).toThrow(
+    expect(() => decodeRecipient(plugin)).toThrow(expect.objectContaining({ code: 'CONFIG_INVALID', object: plugin }))
+    expect(() => decodeRecipient(`${old.recipient.slice(0, -1)}${old.recipient.endsWith('q') ? 'p' : 'q'}`)).toThrow(
       'only be made readable for X25519 keys',
     )
   })
@@ -123,10 +123,10 @@ describe('a key that Holdfast cannot compute with', () => {
   it('is passed over among identities, and where there is no other the file is named and nothing of what it says', async () => {
     const file = join(dir, 'plugin')
     await writeFile(file, 'AGE-PLUGIN-YUBIKEY-1QGPZZZZ\n')
-    const error: unknown = await identitiesIn(file).catch((caught: unknown) => caught)
+    const error: unknown = await readAgeIdentities(file).catch((caught: unknown) => caught)
     expect(error).toMatchObject({ code: 'KEY_MISSING', object: file })
     expect(String(error)).not.toContain('QGPZZZZ')
     await writeFile(file, `AGE-PLUGIN-YUBIKEY-1QGPZZZZ\n${await readFile(old.file, 'utf8')}`)
-    expect(await identitiesIn(file)).toHaveLength(1)
+    expect(await readAgeIdentities(file)).toHaveLength(1)
   })
 })

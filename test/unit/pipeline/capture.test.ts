@@ -5,13 +5,13 @@ import { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createBandwidth } from '../../../src/pipeline/bandwidth.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { partBytes, partsInFlight } from '../../../src/pipeline/parts.ts'
+import { createBandwidthLimiter } from '../../../src/pipeline/bandwidth.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { getPartSize, getPartConcurrency } from '../../../src/pipeline/parts.ts'
 import type { Command } from '../../../src/process/command.ts'
 import { run } from '../../../src/process/run.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 import { until } from '../../../src/process/wait.ts'
 
@@ -29,8 +29,8 @@ beforeAll(async () => {
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
-const sinkOn = (store: Store, more: Partial<Parameters<typeof createSink>[0]> = {}) =>
-  createSink({ store, prefix: PREFIX, attempt: 1, recipients: [identity.recipient], ...more })
+const sinkOn = (store: Store, more: Partial<Parameters<typeof createArtifactSink>[0]> = {}) =>
+  createArtifactSink({ store, prefix: PREFIX, attempt: 1, recipients: [identity.recipient], ...more })
 
 async function leftIn(store: Store): Promise<{ objects: string[]; uploads: string[] }> {
   const objects: string[] = []
@@ -61,7 +61,7 @@ describe('what is stored', () => {
   it('opens with the stock tools alone', async () => {
     const store = createMemoryStore()
     const artifact = await sinkOn(store).store(part([shell('seq 1 200000')]))
-    await writeFile(join(dir, 'object'), await readAll(store, artifact.key))
+    await writeFile(join(dir, 'object'), await readObject(store, artifact.key))
     const opened = await run(shell(`age -d -i ${identity.file} ${join(dir, 'object')} | zstd -d`))
     expect(opened.stdout).toBe((await run(shell('seq 1 200000'))).stdout)
   })
@@ -87,7 +87,7 @@ describe('what is stored', () => {
   it('is described as the store has it', async () => {
     const store = createMemoryStore()
     const artifact = await sinkOn(store).store(part([noise(3)]))
-    const body = await readAll(store, artifact.key)
+    const body = await readObject(store, artifact.key)
     await writeFile(join(dir, 'described'), body)
     expect(artifact).toMatchObject({
       key: `${PREFIX}database.zst.age`,
@@ -174,10 +174,10 @@ describe('an upload that must not be', () => {
   it('to a key that is taken changes nothing', async () => {
     const store = createMemoryStore()
     await sinkOn(store).store(part([shell('echo first')]))
-    const before = await readAll(store, `${PREFIX}database.zst.age`)
+    const before = await readObject(store, `${PREFIX}database.zst.age`)
     await expect(sinkOn(store).store(part([shell('echo second')]))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
     await expect(sinkOn(store, { firstPartBytes: 64 * 1024 }).store(part([noise(1)]))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
-    expect(await readAll(store, `${PREFIX}database.zst.age`)).toEqual(before)
+    expect(await readObject(store, `${PREFIX}database.zst.age`)).toEqual(before)
     expect((await leftIn(store)).uploads).toEqual([])
   })
 })
@@ -185,15 +185,17 @@ describe('an upload that must not be', () => {
 describe('parts', () => {
   it('grow, so that a stream of 0.8 TiB fits in 10,000 of them and the last is 160 MiB', () => {
     let whole = 0
-    for (let number = 1; number <= 10_000; number += 1) whole += partBytes(number)
+    for (let number = 1; number <= 10_000; number += 1) whole += getPartSize(number)
     expect(whole / 2 ** 40).toBeGreaterThan(0.8)
-    expect([partBytes(1), partBytes(500), partBytes(501), partBytes(10_000)]).toEqual([8, 8, 16, 160].map((size) => size * 1024 * 1024))
-    expect(partBytes(1, 10)).toBe(8 * 1024 * 1024)
-    expect(partBytes(1, 16 * 1024 * 1024)).toBe(16 * 1024 * 1024)
+    expect([getPartSize(1), getPartSize(500), getPartSize(501), getPartSize(10_000)]).toEqual(
+      [8, 8, 16, 160].map((size) => size * 1024 * 1024),
+    )
+    expect(getPartSize(1, 10)).toBe(8 * 1024 * 1024)
+    expect(getPartSize(1, 16 * 1024 * 1024)).toBe(16 * 1024 * 1024)
   })
 
   it('in flight are fewer as they grow', () => {
-    expect([8, 16, 32, 64, 160].map((size) => partsInFlight(size * 1024 * 1024))).toEqual([4, 4, 2, 1, 1])
+    expect([8, 16, 32, 64, 160].map((size) => getPartConcurrency(size * 1024 * 1024))).toEqual([4, 4, 2, 1, 1])
   })
 
   it('of a real upload have those sizes, in order, with never more than four in flight', async () => {
@@ -223,7 +225,7 @@ describe('parts', () => {
 
   it('wait by the limit of the moment, and not at all where there is none', async () => {
     let limit: number | undefined
-    const bandwidth = createBandwidth(
+    const bandwidth = createBandwidthLimiter(
       () => limit,
       () => 0,
     )
@@ -239,7 +241,7 @@ describe('parts', () => {
 
   it('wait for the bandwidth that all uploads share', async () => {
     let clock = 0
-    const bandwidth = createBandwidth(1_000_000, () => clock)
+    const bandwidth = createBandwidthLimiter(1_000_000, () => clock)
     await bandwidth.take(500)
     const second = bandwidth.take(500)
     let sent = false

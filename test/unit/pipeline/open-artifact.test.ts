@@ -5,10 +5,10 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact } from '../../../src/core/records.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { openArtifact } from '../../../src/pipeline/open-artifact.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { checkDecryptable } from '../../../src/pipeline/open-artifact.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll, type Reader } from '../../../src/storage/store.ts'
+import { readObject, type StoreReader } from '../../../src/storage/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
 const CHUNK = 64 * 1024
@@ -24,16 +24,16 @@ beforeAll(async () => {
   identity = await makeIdentity(dir)
   stranger = await makeIdentity(dir, 'stranger.txt')
   store = createMemoryStore()
-  const sink = createSink({ store, prefix: 'p/', attempt: 1, recipients: [identity.recipient] })
+  const sink = createArtifactSink({ store, prefix: 'p/', attempt: 1, recipients: [identity.recipient] })
   artifact = await sink.storeBytes({ part: 'database', role: 'database', required: true, bytes: randomBytes(20_000_000) })
 })
 afterAll(() => rm(dir, { recursive: true, force: true }))
 
 /** Hands the object out in pieces, and counts them. */
-const inPieces = (damagedFrom = Number.POSITIVE_INFINITY): Reader => ({
+const inPieces = (damagedFrom = Number.POSITIVE_INFINITY): StoreReader => ({
   ...store,
   get: async (key) => {
-    const body = Buffer.from(await readAll(store, key))
+    const body = Buffer.from(await readObject(store, key))
     if (damagedFrom < body.length) body.fill(0, damagedFrom, damagedFrom + 16)
     given = 0
     const pieces = function* () {
@@ -50,19 +50,19 @@ const all = () => Math.ceil(artifact.storedBytes / CHUNK)
 describe('an artifact that is opened', () => {
   it('is read whole where it is small, and its beginning only where it is large', async () => {
     const options = { store: inPieces(), identityFile: identity.file }
-    expect(await openArtifact(artifact, options)).toBe('whole')
+    expect(await checkDecryptable(artifact, options)).toBe('whole')
     expect(given).toBe(all())
-    expect(await openArtifact(artifact, { ...options, wholeUpTo: 1 })).toBe('beginning')
+    expect(await checkDecryptable(artifact, { ...options, wholeUpTo: 1 })).toBe('beginning')
     expect(given).toBeLessThan(all())
   })
 
   it.each([1, undefined])('with a key that does not fit is told as such (read whole up to %s bytes)', async (wholeUpTo) => {
     const options = { store: inPieces(), identityFile: stranger.file, ...(wholeUpTo !== undefined && { wholeUpTo }) }
-    await expect(openArtifact(artifact, options)).rejects.toMatchObject({ code: 'KEY_WRONG', object: artifact.key })
+    await expect(checkDecryptable(artifact, options)).rejects.toMatchObject({ code: 'KEY_WRONG', object: artifact.key })
   })
 
   it('and is damaged at its beginning is told to be, however little is read', async () => {
     const options = { store: inPieces(1000), identityFile: identity.file, wholeUpTo: 1 }
-    await expect(openArtifact(artifact, options)).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
+    await expect(checkDecryptable(artifact, options)).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
   })
 })

@@ -5,15 +5,15 @@ import { tmpdir } from 'node:os'
 import { delimiter, dirname, join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { findProgram, lookUp } from '../../../scripts/toolbox/find.ts'
-import { recipientBytes } from '../../../src/pipeline/age-keys.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { createSource } from '../../../src/pipeline/read.ts'
-import { tryKeys } from '../../../src/pipeline/try-keys.ts'
+import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
+import { decodeRecipient } from '../../../src/pipeline/age-keys.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../../src/pipeline/read.ts'
+import { checkAgeKeys } from '../../../src/pipeline/try-keys.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
-describe.skipIf(!lookUp('age-1.3'))('post-quantum keys', () => {
+describe.skipIf(!lookUpProgram('age-1.3'))('post-quantum keys', () => {
   const path = process.env.PATH
   let dir: string
   let own: Identity
@@ -31,20 +31,20 @@ describe.skipIf(!lookUp('age-1.3'))('post-quantum keys', () => {
 
   it('encrypt and decrypt what is backed up', async () => {
     const recipients = [own.recipient, safe.recipient]
-    await tryKeys(recipients, own.file)
+    await checkAgeKeys(recipients, own.file)
     const store = createMemoryStore()
-    const sink = createSink({ store, prefix: 'holdfast/v1/orders/', attempt: 1, recipients })
+    const sink = createArtifactSink({ store, prefix: 'holdfast/v1/orders/', attempt: 1, recipients })
     const artifact = await sink.storeBytes({ part: 'one', role: 'one', required: true, bytes: Buffer.from('a secret') })
     for (const { file } of [own, safe])
-      expect(String(await buffer(await createSource({ store, identityFile: file }).read(artifact)))).toBe('a secret')
+      expect(String(await buffer(await createArtifactSource({ store, identityFile: file }).read(artifact)))).toBe('a secret')
   })
 
   it('are refused beside others, and cannot be added to older backups; no message has them in full', async () => {
     const classic = await makeIdentity(dir, 'classic.txt')
-    const mixed = await tryKeys([own.recipient, classic.recipient]).catch(String)
+    const mixed = await checkAgeKeys([own.recipient, classic.recipient]).catch(String)
     expect(mixed).toMatch(/age1pq1.*…/)
-    expect(() => recipientBytes(own.recipient)).toThrow(/only be made readable for X25519 keys/)
+    expect(() => decodeRecipient(own.recipient)).toThrow(/only be made readable for X25519 keys/)
     expect(mixed).not.toContain(own.recipient)
-    expect(() => recipientBytes(own.recipient)).not.toThrow(own.recipient)
+    expect(() => decodeRecipient(own.recipient)).not.toThrow(own.recipient)
   })
 })

@@ -4,13 +4,13 @@ import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Artifact } from '../../../src/core/records.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { createSource } from '../../../src/pipeline/read.ts'
-import { readBack } from '../../../src/pipeline/read-back.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../../src/pipeline/read.ts'
+import { readAndDiscardArtifact } from '../../../src/pipeline/read-back.ts'
 import type { Command } from '../../../src/process/command.ts'
 import { run } from '../../../src/process/run.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll, type Reader } from '../../../src/storage/store.ts'
+import { readObject, type StoreReader } from '../../../src/storage/store.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'
 
 const shell = (script: string): Command => ({ program: 'sh', args: ['-c', script] })
@@ -32,11 +32,12 @@ beforeEach(async () => {
   artifact = await sink().store({ part: 'database', role: 'database', required: true, stages: [TEXT] })
 })
 
-const sink = () => createSink({ store, prefix: 'p/', attempt: 1, recipients: [identity.recipient] })
-const source = (reader: Reader = store, identityFile: string | undefined = identity.file) => createSource({ store: reader, identityFile })
+const sink = () => createArtifactSink({ store, prefix: 'p/', attempt: 1, recipients: [identity.recipient] })
+const source = (reader: StoreReader = store, identityFile: string | undefined = identity.file) =>
+  createArtifactSource({ store: reader, identityFile })
 
 async function damage(change: (body: Buffer) => Buffer): Promise<void> {
-  store.overwrite(artifact.key, change(Buffer.from(await readAll(store, artifact.key))))
+  store.overwrite(artifact.key, change(Buffer.from(await readObject(store, artifact.key))))
 }
 const flip = (at: (length: number) => number) =>
   damage((body) => {
@@ -45,7 +46,7 @@ const flip = (at: (length: number) => number) =>
     return body
   })
 /** Damage that the store itself does not see: its checksum is as the manifest says. */
-const unseen = (): Reader => ({ ...store, head: async (key) => ({ key, size: artifact.storedBytes, modified: new Date() }) })
+const unseen = (): StoreReader => ({ ...store, head: async (key) => ({ key, size: artifact.storedBytes, modified: new Date() }) })
 
 describe('a whole artifact', () => {
   it('is fed to a program', async () => {
@@ -64,20 +65,20 @@ describe('a whole artifact', () => {
   })
 
   it('is read back, which counts what it holds', async () => {
-    expect(await readBack(store, artifact, { identityFile: identity.file })).toEqual({
+    expect(await readAndDiscardArtifact(store, artifact, { identityFile: identity.file })).toEqual({
       storedBytes: artifact.storedBytes,
       plainBytes: (await run(TEXT)).stdout.length,
     })
   })
 
   it('that is stored open needs no key', async () => {
-    const open = await createSink({ store, prefix: 'q/', attempt: 1, recipients: [] }).store({
+    const open = await createArtifactSink({ store, prefix: 'q/', attempt: 1, recipients: [] }).store({
       part: 'x',
       role: 'x',
       required: true,
       stages: [TEXT],
     })
-    await createSource({ store }).feed(open, shell('cat > /dev/null'))
+    await createArtifactSource({ store }).feed(open, shell('cat > /dev/null'))
   })
 })
 
@@ -87,7 +88,7 @@ describe('a key', () => {
       code: 'KEY_WRONG',
       object: artifact.key,
     })
-    await expect(readBack(store, artifact, { identityFile: stranger.file })).rejects.toMatchObject({ code: 'KEY_WRONG' })
+    await expect(readAndDiscardArtifact(store, artifact, { identityFile: stranger.file })).rejects.toMatchObject({ code: 'KEY_WRONG' })
   })
 
   it.each([
@@ -105,25 +106,28 @@ describe('a key', () => {
       code: 'KEY_MISSING',
       object: join(dir, 'none'),
     })
-    await expect(createSource({ store }).feed(artifact, shell('cat'))).rejects.toMatchObject({ code: 'KEY_MISSING', object: artifact.key })
+    await expect(createArtifactSource({ store }).feed(artifact, shell('cat'))).rejects.toMatchObject({
+      code: 'KEY_MISSING',
+      object: artifact.key,
+    })
   })
 })
 
 describe('damage is INTEGRITY, names the object, and fails the restore', () => {
   const consume = shell('cat > /dev/null; exit 0')
-  const refused = async (reader: Reader = store) =>
+  const refused = async (reader: StoreReader = store) =>
     expect(source(reader).feed(artifact, consume)).rejects.toMatchObject({ code: 'INTEGRITY', object: artifact.key })
 
   it('when a bit of the contents is flipped', async () => {
     await flip((length) => length - 200)
     await refused()
     await refused(unseen())
-    await expect(readBack(unseen(), artifact, { identityFile: identity.file })).rejects.toMatchObject({ code: 'INTEGRITY' })
+    await expect(readAndDiscardArtifact(unseen(), artifact, { identityFile: identity.file })).rejects.toMatchObject({ code: 'INTEGRITY' })
   })
 
   it('when a bit of the header is flipped, which looks like a wrong key', async () => {
     // So large that age gives up long before its end is there.
-    artifact = await createSink({ store, prefix: 'large/', attempt: 1, recipients: [identity.recipient] }).store({
+    artifact = await createArtifactSink({ store, prefix: 'large/', attempt: 1, recipients: [identity.recipient] }).store({
       part: 'database',
       role: 'database',
       required: true,
@@ -145,13 +149,13 @@ describe('damage is INTEGRITY, names the object, and fails the restore', () => {
   })
 
   it('when a valid object of another point stands in its place, though every program exits 0', async () => {
-    const other = await createSink({ store, prefix: 'other/', attempt: 1, recipients: [identity.recipient] }).store({
+    const other = await createArtifactSink({ store, prefix: 'other/', attempt: 1, recipients: [identity.recipient] }).store({
       part: 'database',
       role: 'database',
       required: true,
       stages: [shell('seq 300001 600000')],
     })
-    store.overwrite(artifact.key, await readAll(store, other.key))
+    store.overwrite(artifact.key, await readObject(store, other.key))
     await refused()
     artifact = { ...artifact, storedBytes: other.storedBytes }
     await refused(unseen())
@@ -167,15 +171,15 @@ describe('damage is INTEGRITY, names the object, and fails the restore', () => {
 
 describe('a download that breaks', () => {
   /** Gives `bytes` at each request, then an error, `times` times. */
-  function breaking(times: number, bytes: number): { reader: Reader; starts: number[] } {
+  function breaking(times: number, bytes: number): { reader: StoreReader; starts: number[] } {
     const starts: number[] = []
-    const reader: Reader = {
+    const reader: StoreReader = {
       ...store,
       async get(key, options = {}) {
         const start = options.start ?? 0
         starts.push(start)
         if (starts.length > times) return store.get(key, options)
-        const body = (await readAll(store, key)).subarray(start, start + bytes)
+        const body = (await readObject(store, key)).subarray(start, start + bytes)
         return Readable.from(
           (async function* () {
             yield body
@@ -199,7 +203,7 @@ describe('a download that breaks', () => {
   it('again and again ends with an error', async () => {
     const { reader, starts } = breaking(1_000, 10)
     await expect(
-      createSource({ store: reader, identityFile: identity.file, resumes: 3 }).feed(artifact, shell('cat > /dev/null')),
+      createArtifactSource({ store: reader, identityFile: identity.file, resumes: 3 }).feed(artifact, shell('cat > /dev/null')),
     ).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', object: artifact.key })
     expect(starts).toEqual([0, 10, 20, 30])
   })
@@ -230,7 +234,7 @@ it('a consumer that stops reading early fails, though it exited 0', async () => 
 
 it('a cancelled restore stops its programs', async () => {
   const cancel = new AbortController()
-  const reading = createSource({ store, identityFile: identity.file, signal: cancel.signal }).feed(
+  const reading = createArtifactSource({ store, identityFile: identity.file, signal: cancel.signal }).feed(
     artifact,
     shell('cat > /dev/null; sleep 60'),
   )

@@ -3,9 +3,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import { createSink } from '../../../src/pipeline/capture.ts'
-import { createSource } from '../../../src/pipeline/read.ts'
-import { readBack } from '../../../src/pipeline/read-back.ts'
+import { createArtifactSink } from '../../../src/pipeline/capture.ts'
+import { createArtifactSource } from '../../../src/pipeline/read.ts'
+import { readAndDiscardArtifact } from '../../../src/pipeline/read-back.ts'
 import { run } from '../../../src/process/run.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
 import { createS3Store } from '../../../src/storage/s3.ts'
@@ -41,7 +41,13 @@ afterAll(async () => {
 })
 
 const sink = (signal?: AbortSignal) =>
-  createSink({ store, prefix: 'holdfast/v1/orders/x/data/', attempt: 1, recipients: [identity.recipient], ...(signal ? { signal } : {}) })
+  createArtifactSink({
+    store,
+    prefix: 'holdfast/v1/orders/x/data/',
+    attempt: 1,
+    recipients: [identity.recipient],
+    ...(signal ? { signal } : {}),
+  })
 const part = (name: string, script: string) => ({
   part: name,
   role: name,
@@ -64,7 +70,7 @@ it('a dump that dies after many parts leaves neither object nor upload in the bu
 
 it('a cancelled one neither', async () => {
   const cancel = new AbortController()
-  const storing = createSink({
+  const storing = createArtifactSink({
     store,
     prefix: 'holdfast/v1/orders/x/data/',
     attempt: 1,
@@ -83,8 +89,8 @@ it('what is stored in parts comes back whole, with the checksum that the store h
   expect(artifact.storedBytes).toBeGreaterThan(16 * 1024 * 1024)
   expect(artifact.storeChecksum?.value).toBe((await store.head(artifact.key))?.crc32)
   const plain = (await run({ program: 'sh', args: ['-c', `${script} | wc -c`] })).stdout
-  expect((await readBack(store, artifact, { identityFile: identity.file })).plainBytes).toBe(Number(plain))
-  await createSource({ store, identityFile: identity.file }).feed(artifact, {
+  expect((await readAndDiscardArtifact(store, artifact, { identityFile: identity.file })).plainBytes).toBe(Number(plain))
+  await createArtifactSource({ store, identityFile: identity.file }).feed(artifact, {
     program: 'sh',
     args: ['-c', `test "$(md5sum)" = "$(${script} | md5sum)"`],
   })

@@ -1,6 +1,6 @@
 import { setImmediate } from 'node:timers/promises'
 import { expect, it } from 'vitest'
-import { createTurns } from '../../../src/pipeline/turns.ts'
+import { createSemaphore } from '../../../src/pipeline/turns.ts'
 
 function gated() {
   const gate = Promise.withResolvers<void>()
@@ -12,7 +12,7 @@ function gated() {
 }
 
 it('no more run at once than may, and the others come in their order', async () => {
-  const turns = createTurns(2)
+  const turns = createSemaphore(2)
   const did: string[] = []
   const gates = [gated(), gated(), gated(), gated()]
   const runs = gates.map((gate, index) => turns.run(gate.body(did, String(index))))
@@ -34,7 +34,7 @@ it('no more run at once than may, and the others come in their order', async () 
 })
 
 it('the more urgent go first, and what is urgent has room of its own', async () => {
-  const turns = createTurns(1, 1)
+  const turns = createSemaphore(1, 1)
   const did: string[] = []
   const gates = [gated(), gated(), gated()] as const
   const backup = turns.run(gates[0].body(did, 'backup'))
@@ -49,7 +49,7 @@ it('the more urgent go first, and what is urgent has room of its own', async () 
 })
 
 it('who waits is told for whom, also when that changes', async () => {
-  const turns = createTurns(1)
+  const turns = createSemaphore(1)
   const [first, second] = [gated(), gated()]
   const told: string[][] = []
   const runs = [
@@ -65,7 +65,7 @@ it('who waits is told for whom, also when that changes', async () => {
 })
 
 it("who is stopped while waiting never runs, and takes nobody else's place", async () => {
-  const turns = createTurns(1)
+  const turns = createSemaphore(1)
   const did: string[] = []
   const [first, last] = [gated(), gated()]
   const running = turns.run(first.body(did, 'first'))

@@ -6,9 +6,9 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import { processesIn } from '../../../src/process/in-folder.ts'
-import { markOf } from '../../../src/process/marked.ts'
+import { markerEnv } from '../../../src/process/marked.ts'
 import { run } from '../../../src/process/run.ts'
-import { HEAD, LIST } from '../../../src/storage/ssh-far.ts'
+import { HEAD_SCRIPT, LIST_SCRIPT } from '../../../src/storage/ssh-far.ts'
 
 const OWNER = 54_321
 const STRANGER = 54_322
@@ -31,7 +31,7 @@ describe.skipIf(process.getuid?.() !== 0)('a server of another user', () => {
 
   /** Starts a process that works in the folder, locks its file LOCK, and carries its mark. */
   async function startServer(): Promise<number | undefined> {
-    const options = { cwd: dir, uid: OWNER, gid: OWNER, env: { PATH: '/usr/bin:/bin', ...markOf(dir) } }
+    const options = { cwd: dir, uid: OWNER, gid: OWNER, env: { PATH: '/usr/bin:/bin', ...markerEnv(dir) } }
     const server = spawn('flock', ['--no-fork', 'LOCK', 'sh', '-c', 'echo ready; exec cat'], options)
     const exited = once(server, 'exit')
     onTestFinished(async () => {
@@ -71,7 +71,7 @@ describe.skipIf(process.getuid?.() !== 0)('a server of another user', () => {
   it('has files that are not reported as missing if its folder is closed', async () => {
     await chmod(dir, 0o700)
     expect(await inspect('pinned', dir, { uid: [STRANGER] })).toBe('EACCES')
-    for (const script of [HEAD, LIST]) {
+    for (const script of [HEAD_SCRIPT, LIST_SCRIPT]) {
       const { status, stderr } = spawnSync('sh', ['-c', script, 'holdfast', '/', `${dir}/LOCK`], { uid: STRANGER, encoding: 'utf8' })
       expect([status, stderr]).toEqual([1, expect.stringContaining('Permission denied')])
     }

@@ -3,7 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, test } from 'vitest'
 import { startFalkorDB } from '../../../scripts/toolbox/falkordb.ts'
-import { findProgram, lookUp } from '../../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import type { RedisServer } from '../../../scripts/toolbox/redis.ts'
 import { run } from '../../../src/process/run.ts'
 import { serverPromises } from '../../support/server-promises.ts'
@@ -27,7 +27,7 @@ serverPromises<RedisServer>({
   read: async (server) => /^4217$/m.exec(await query(server, 'match (o:Order) return o.total'))?.[0],
 })
 
-test.skipIf(!NEEDS.every(lookUp))('what a FalkorDB server saves is readable to the check of its own Redis', async () => {
+test.skipIf(!NEEDS.every(lookUpProgram))('what a FalkorDB server saves is readable to the check of its own Redis', async () => {
   const dir = mkdtempSync(join(tmpdir(), 'holdfast-falkordb-'))
   try {
     const server = await startFalkorDB({ dir }).then(async (started) => {

@@ -2,10 +2,10 @@ import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { violation } from '../../../scripts/lint/arrows.ts'
-import { cyclesIn } from '../../../scripts/lint/cycles.ts'
-import { importsOf } from '../../../scripts/lint/imports.ts'
-import { lintArrows } from '../../../scripts/lint/main.ts'
+import { checkImport } from '../../../scripts/lint/arrows.ts'
+import { findCycles } from '../../../scripts/lint/cycles.ts'
+import { parseImports } from '../../../scripts/lint/imports.ts'
+import { lintImports } from '../../../scripts/lint/main.ts'
 
 describe('the imports of a source', () => {
   it('tells types from values: only "import type" vanishes when Node strips the types', () => {
@@ -20,7 +20,7 @@ describe('the imports of a source', () => {
       "export const h = () => import('./h.ts')",
       "export type I = import('./i.ts').I",
     ].join('\n')
-    const found = importsOf(source).map(({ specifier, typeOnly, line }) => `${line} ${specifier} ${typeOnly ? 'type' : 'value'}`)
+    const found = parseImports(source).map(({ specifier, typeOnly, line }) => `${line} ${specifier} ${typeOnly ? 'type' : 'value'}`)
     expect(found).toEqual([
       '1 ./a.ts type',
       '2 ./b.ts value',
@@ -35,7 +35,7 @@ describe('the imports of a source', () => {
 })
 
 describe('the arrows', () => {
-  const check = (file: string, specifier: string, typeOnly = false) => violation(file, { specifier, typeOnly, line: 1 })
+  const check = (file: string, specifier: string, typeOnly = false) => checkImport(file, { specifier, typeOnly, line: 1 })
 
   it.each([
     ['workflows/backup.ts', '../activities/backup.ts'],
@@ -87,7 +87,7 @@ describe('import cycles', () => {
       ['c', ['a']],
       ['d', []],
     ])
-    expect(cyclesIn(graph)).toEqual([['a', 'b', 'c', 'a']])
+    expect(findCycles(graph)).toEqual([['a', 'b', 'c', 'a']])
   })
 
   it('are not seen where two ways lead to one file', () => {
@@ -97,7 +97,7 @@ describe('import cycles', () => {
       ['c', ['d']],
       ['d', []],
     ])
-    expect(cyclesIn(graph)).toEqual([])
+    expect(findCycles(graph)).toEqual([])
   })
 })
 
@@ -116,7 +116,7 @@ describe('a tree', () => {
     write('workflows/w.ts', "import type { A } from '../activities/a.ts'\nimport { b } from '../src/drivers/b.ts'\n")
     write('src/drivers/b.ts', "import { c } from './c.ts'\nexport const b = c\n")
     write('src/drivers/c.ts', "import { b } from './b.ts'\nexport const c = b\n")
-    expect(lintArrows(root)).toEqual([
+    expect(lintImports(root)).toEqual([
       'workflows/w.ts:2: workflows may not import src/drivers/b.ts: only workflows, src/contract, src/core',
       'src/drivers/b.ts: imports itself: src/drivers/b.ts → src/drivers/c.ts → src/drivers/b.ts',
     ])
@@ -125,6 +125,6 @@ describe('a tree', () => {
   it('may have types that refer to each other', () => {
     write('src/drivers/b.ts', "import type { C } from './c.ts'\nexport type B = C\n")
     write('src/drivers/c.ts', "import type { B } from './b.ts'\nexport type C = B\n")
-    expect(lintArrows(root)).toEqual([])
+    expect(lintImports(root)).toEqual([])
   })
 })

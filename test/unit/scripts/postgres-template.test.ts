@@ -1,10 +1,10 @@
 import { readdir, rm, chmod } from 'node:fs/promises'
 import { expect, onTestFinished, test, vi } from 'vitest'
-import { createCluster, reachableFolder } from '../../../scripts/toolbox/postgres.ts'
+import { createCluster, createAccessibleTempDir } from '../../../scripts/toolbox/postgres.ts'
 import { TEMPLATES_VARIABLE } from '../../../scripts/toolbox/postgres-template.ts'
 
 test('clusters that are copied from one template start and have different system identifiers', async () => {
-  const templates = await reachableFolder('holdfast-templates-')
+  const templates = await createAccessibleTempDir('holdfast-templates-')
   await chmod(templates, 0o1777)
   vi.stubEnv(TEMPLATES_VARIABLE, templates)
   onTestFinished(async () => {

@@ -1,12 +1,12 @@
 import { GetObjectCommand, PutObjectCommand } from '@aws-sdk/client-s3'
 import { afterEach, describe, expect, it } from 'vitest'
-import { findProgram, lookUp } from '../../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type NatsServer, startNats } from '../../../scripts/toolbox/nats.ts'
-import { type RedisServer, serveRedis, startRedis } from '../../../scripts/toolbox/redis.ts'
+import { type RedisServer, startRedisCompatible, startRedis } from '../../../scripts/toolbox/redis.ts'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
 import { startVault, type VaultServer } from '../../../scripts/toolbox/vault.ts'
 import { startValkey } from '../../../scripts/toolbox/valkey.ts'
-import { clientOf } from '../../../scripts/sources/bucket.ts'
+import { createShopClient } from '../../../scripts/sources/bucket.ts'
 import type { Server } from '../../../scripts/toolbox/server.ts'
 import { run } from '../../../src/process/run.ts'
 import { natsRequest } from '../../support/nats-request.ts'
@@ -14,7 +14,7 @@ import { commandLines } from '../../support/processes.ts'
 import { serverPromises } from '../../support/server-promises.ts'
 
 const REDIS = ['redis-server', 'redis-cli']
-const withRedis = it.skipIf(!REDIS.every(lookUp))
+const withRedis = it.skipIf(!REDIS.every(lookUpProgram))
 
 async function redis({ port }: RedisServer, args: string[], password?: string): Promise<string> {
   const env = password ? { REDISCLI_AUTH: password } : undefined
@@ -66,10 +66,10 @@ serverPromises<S3Server>({
     startS3({ ...options, program: 'weed', credentials: { accessKeyId: 'shop', secretAccessKey: 'a secret of the shop' } }),
   write: async (server) => {
     await server.createBucket('orders', { objectLock: true })
-    await clientOf(server).send(new PutObjectCommand({ Bucket: 'orders', Key: 'new/42', Body: 'paid' }))
+    await createShopClient(server).send(new PutObjectCommand({ Bucket: 'orders', Key: 'new/42', Body: 'paid' }))
   },
   read: async (server) => {
-    const found = clientOf(server).send(new GetObjectCommand({ Bucket: 'orders', Key: 'new/42' }))
+    const found = createShopClient(server).send(new GetObjectCommand({ Bucket: 'orders', Key: 'new/42' }))
     return (await found.catch(() => undefined))?.Body?.transformToString()
   },
 })
@@ -89,7 +89,7 @@ withRedis('a server that is slow to fail is not taken for the one that answers o
   const { port, stop } = await startRedis()
   try {
     const slow = { name: 'Slow', program: findProgram('sh'), before: ['-c', 'sleep 0.5; echo no; exit 1'], settings: [] }
-    await expect(serveRedis(slow, { port })).rejects.toMatchObject({
+    await expect(startRedisCompatible(slow, { port })).rejects.toMatchObject({
       code: 'PROCESS_FAILED',
       message: expect.stringContaining('at once: no'),
     })

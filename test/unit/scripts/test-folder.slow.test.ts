@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import type { TestSpecification, Vitest } from 'vitest/node'
-import { holdsTests, removeAbandoned } from '../../../scripts/testing/folder.ts'
+import { canHostTests, removeAbandoned } from '../../../scripts/testing/folder.ts'
 import { FOLDERS, LongestFirst } from '../../../scripts/testing/order.ts'
 import { run } from '../../../src/process/run.ts'
 
@@ -25,22 +25,22 @@ describe('a folder in memory', () => {
 
   it.runIf(process.getuid?.() === 0)('is for tests where programs may run in it, and is left as it was', async () => {
     await mounted('exec', async () => {
-      expect(await holdsTests(folder, room)).toBe(true)
+      expect(await canHostTests(folder, room)).toBe(true)
       expect(readdirSync(folder)).toEqual([])
     })
-    await mounted('noexec', async () => expect(await holdsTests(folder, room)).toBe(false))
+    await mounted('noexec', async () => expect(await canHostTests(folder, room)).toBe(false))
   })
 
   it.runIf(process.getuid?.() === 0)('is left alone where it, or the machine, has not the room', async () => {
     await mounted('exec', async () => {
-      expect(await holdsTests(folder, { ...room, files: 2 ** 25 })).toBe(false)
-      expect(await holdsTests(folder, { ...room, memory: 2 ** 60 })).toBe(false)
+      expect(await canHostTests(folder, { ...room, files: 2 ** 25 })).toBe(false)
+      expect(await canHostTests(folder, { ...room, memory: 2 ** 60 })).toBe(false)
     })
   })
 
   it('is none where it is on a disk, or not there', async () => {
-    expect(await holdsTests(join(ROOT, 'node_modules'), room)).toBe(false)
-    expect(await holdsTests(join(folder, 'nope'), room)).toBe(false)
+    expect(await canHostTests(join(ROOT, 'node_modules'), room)).toBe(false)
+    expect(await canHostTests(join(folder, 'nope'), room)).toBe(false)
   })
 })
 

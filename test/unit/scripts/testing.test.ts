@@ -3,11 +3,11 @@ import { mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { missingFrom } from '../../../scripts/complete-lock.ts'
+import { findMissingPackages } from '../../../scripts/complete-lock.ts'
 import { withLock } from '../../../scripts/lock.mjs'
-import { markOf, stopLeftovers } from '../../../scripts/testing/leftovers.ts'
-import { countsOf } from '../../../scripts/testing/report.ts'
-import { slowest } from '../../../scripts/testing/slowest.ts'
+import { runMarkerEnv, stopLeftovers } from '../../../scripts/testing/leftovers.ts'
+import { readTestCounts } from '../../../scripts/testing/report.ts'
+import { formatSlowestFiles } from '../../../scripts/testing/slowest.ts'
 import { until } from '../../../src/process/wait.ts'
 
 let folder: string
@@ -26,21 +26,21 @@ describe('the count of a test run', () => {
 
   it('is what the report says, with the names of what was skipped', () => {
     const file = report(3, 1, [{ name: 'x', status: 'failed', assertionResults: [test('failed'), test('skipped'), test('passed')] }])
-    expect(countsOf(file, 1)).toEqual({ passed: 3, failed: 1, skipped: ['a skipped test'] })
+    expect(readTestCounts(file, 1)).toEqual({ passed: 3, failed: 1, skipped: ['a skipped test'] })
   })
 
   it('counts a file that cannot be loaded as a failure', () => {
     const file = report(3, 0, [{ name: 'x', status: 'failed', assertionResults: [] }])
-    expect(countsOf(file, 1)).toMatchObject({ passed: 3, failed: 1 })
+    expect(readTestCounts(file, 1)).toMatchObject({ passed: 3, failed: 1 })
   })
 
   it('counts an error outside of every test as a failure', () => {
-    expect(countsOf(report(3, 0, []), 1)).toMatchObject({ failed: 1 })
+    expect(readTestCounts(report(3, 0, []), 1)).toMatchObject({ failed: 1 })
   })
 
   it('fails where no test ran, and where there is no report', () => {
-    expect(countsOf(report(0, 0, []), 0)).toMatchObject({ passed: 0, failed: 1 })
-    expect(countsOf(join(folder, 'none.json'), 0)).toMatchObject({ passed: 0, failed: 1 })
+    expect(readTestCounts(report(0, 0, []), 0)).toMatchObject({ passed: 0, failed: 1 })
+    expect(readTestCounts(join(folder, 'none.json'), 0)).toMatchObject({ passed: 0, failed: 1 })
   })
 })
 
@@ -51,7 +51,7 @@ describe('the end of a test run', () => {
       { file: 'test/e2e/cli.test.ts', seconds: 100, cpuSeconds: 70 },
       { file: 'test/e2e/adopt.slow.test.ts', seconds: 120.5, cpuSeconds: 60 },
     ]
-    expect(slowest(files)).toEqual([
+    expect(formatSlowestFiles(files)).toEqual([
       'Slowest test files:',
       '    time      CPU',
       ' 120.5 s   60.0 s  test/e2e/adopt.slow.test.ts',
@@ -68,7 +68,7 @@ describe('what tests leave behind', () => {
   it('is found by its mark, also below a parent that has ended, and stopped', async () => {
     const run = join(folder, 'run')
     const parent = spawn('sh', ['-c', 'sleep 301 & echo $!'], {
-      env: { ...process.env, ...markOf(run) },
+      env: { ...process.env, ...runMarkerEnv(run) },
       stdio: ['ignore', 'pipe', 'ignore'],
       detached: true,
     })
@@ -109,7 +109,7 @@ describe('a lock file', () => {
   const biome = { version: '1.0.0', dev: true, optionalDependencies: { '@x/cli-darwin-arm64': '1.0.0', '@x/cli-linux-x64-musl': '1.0.0' } }
 
   it('lacks the packages of platforms that the registry did not serve', () => {
-    expect(missingFrom({ packages: { '': {}, 'node_modules/x': biome } })).toEqual({
+    expect(findMissingPackages({ packages: { '': {}, 'node_modules/x': biome } })).toEqual({
       'node_modules/@x/cli-darwin-arm64': { version: '1.0.0', dev: true, optional: true, os: ['darwin'], cpu: ['arm64'] },
       'node_modules/@x/cli-linux-x64-musl': { version: '1.0.0', dev: true, optional: true, os: ['linux'], cpu: ['x64'], libc: ['musl'] },
     })
@@ -123,6 +123,6 @@ describe('a lock file', () => {
       [`${nested}/node_modules/@x/cli-darwin-arm64`]: {},
       'node_modules/@x/cli-linux-x64-musl': {},
     }
-    expect(missingFrom({ packages })).toEqual({})
+    expect(findMissingPackages({ packages })).toEqual({})
   })
 })

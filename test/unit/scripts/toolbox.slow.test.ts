@@ -9,14 +9,14 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { openRelease } from '../../../scripts/toolbox/debian-release.ts'
 import { ensureForFastTests, ensureForSlowTests } from '../../../scripts/toolbox/ensure.ts'
-import { findProgram, lookUp } from '../../../scripts/toolbox/find.ts'
+import { findProgram, lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { freePort, freePortOn, reservePort } from '../../../scripts/toolbox/ports.ts'
 import { ENGINES, PAIR, pinnedBin, PROGRAMS } from '../../../scripts/toolbox/programs.ts'
 import { createCluster, postgresCommand } from '../../../scripts/toolbox/postgres.ts'
-import { installReady } from '../../../scripts/toolbox/ready.ts'
-import type { Ready } from '../../../scripts/toolbox/ready-programs.ts'
+import { installPinned } from '../../../scripts/toolbox/ready.ts'
+import type { PinnedOrigins } from '../../../scripts/toolbox/ready-programs.ts'
 import { startTemporal } from '../../../scripts/toolbox/temporal.ts'
-import { groupAlive } from '../../../src/process/group.ts'
+import { isGroupAlive } from '../../../src/process/group.ts'
 import { run } from '../../../src/process/run.ts'
 
 let folder: string
@@ -54,7 +54,7 @@ describe('finding a program', () => {
     process.env.PATH = folder
     process.env.HOLDFAST_CACHE = folder
     program('temporal')
-    expect(lookUp('temporal')).toBeUndefined()
+    expect(lookUpProgram('temporal')).toBeUndefined()
   })
 
   it('names the command that installs what is missing', () => {
@@ -76,7 +76,7 @@ describe('finding a program', () => {
     const wrapper = program('pg_wrapper')
     symlinkSync(wrapper, join(folder, 'bin', 'pg_something'))
     process.env.PATH = join(folder, 'bin')
-    expect(lookUp('pg_something')).toBeUndefined()
+    expect(lookUpProgram('pg_something')).toBeUndefined()
   })
 
   it('knows one way to install each program', () => {
@@ -172,7 +172,7 @@ function listen(port: number, host: string): Promise<{ close(): void }> {
 
 describe('a program that comes ready built', () => {
   let server: Server
-  let release: (path: string) => Ready['release']
+  let release: (path: string) => PinnedOrigins['release']
   beforeEach(async () => {
     process.env.HOLDFAST_CACHE = join(folder, 'cache')
     program('some-tool', '#!/bin/sh\necho of the release\n')
@@ -191,8 +191,8 @@ describe('a program that comes ready built', () => {
     server.closeAllConnections()
     server.close()
   })
-  const install = async (from: Ready) => {
-    await installReady('some-tool', from, () => {})
+  const install = async (from: PinnedOrigins) => {
+    await installPinned('some-tool', from, () => {})
     return execFileSync(join(pinnedBin(from), 'some-tool'), { encoding: 'utf8' })
   }
 
@@ -245,7 +245,7 @@ describe.each([
   { version: 17, major: 17 },
   { version: 18, major: 18 },
 ] as const)('PostgreSQL $version beside the machine’s own', ({ version, major }) => {
-  it.skipIf(!lookUp(`postgres-${version}`))('has a server and client programs of its own', async () => {
+  it.skipIf(!lookUpProgram(`postgres-${version}`))('has a server and client programs of its own', async () => {
     const cluster = await createCluster({ version, dbname: 'shop' })
     try {
       await cluster.query('create extension amcheck; create table item as select generate_series(1, 3) as id', 'shop')
@@ -270,7 +270,7 @@ describe('a Temporal server of one’s own', () => {
     expect(again.address).toBe(server.address)
     expect(again.uiUrl).toBeUndefined()
     await again.stop()
-    expect([server, again].map(({ pid }) => groupAlive(pid))).toEqual([false, false])
+    expect([server, again].map(({ pid }) => isGroupAlive(pid))).toEqual([false, false])
   })
 
   it('says why it ended where it cannot start', async () => {

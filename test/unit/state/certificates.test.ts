@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { findProgram } from '../../../scripts/toolbox/find.ts'
 import { run } from '../../../src/process/run.ts'
-import { lookAtCertificates } from '../../../src/state/certificates.ts'
+import { readCertificateExpiries } from '../../../src/state/certificates.ts'
 
 const DAY_MS = 86_400_000
 let dir: string
@@ -27,7 +27,7 @@ it('certificates that the configuration names are known with their end, wherever
     repositories: { hot: { caFile: authorities } },
     sources: { cache: { tls: { certFile: own, caFile: join(dir, 'gone') } } },
   }
-  const seen = await lookAtCertificates(config, { TEMPORAL_TLS_CLIENT_CERT_PATH: own })
+  const seen = await readCertificateExpiries(config, { TEMPORAL_TLS_CLIENT_CERT_PATH: own })
   const days = seen.map(({ file, endsAt }) => [file, Math.round((Date.parse(endsAt) - Date.now()) / DAY_MS)])
   // One's own comes first in its file; of authorities one takes over from the other.
   expect(days).toEqual([

@@ -1,10 +1,10 @@
 import { describe, expect, it } from 'vitest'
-import type { PairPlan } from '../../../src/contract/failover.ts'
+import type { FailoverPlan } from '../../../src/contract/failover.ts'
 import type { RunView } from '../../../src/contract/messages.ts'
-import { groupOverviewOf, isReady, sitesOf, waitingOf } from '../../../src/state/groups.ts'
-import type { RunSeen } from '../../../src/state/overview.ts'
+import { buildGroupOverview, isGroupReady, getCurrentSites, describeWaitingRun } from '../../../src/state/groups.ts'
+import type { RunListing } from '../../../src/state/overview.ts'
 
-const run = (type: string, outcome: RunSeen['outcome'] = 'success'): RunSeen => ({
+const run = (type: string, outcome: RunListing['outcome'] = 'success'): RunListing => ({
   ...{ workflowId: `${type}/shop`, type, about: 'shop', startedAt: '2026-03-10T09:00:00Z', endedAt: '2026-03-10T09:01:00Z', outcome },
 })
 const plan = (ready: boolean) =>
@@ -14,27 +14,30 @@ const plan = (ready: boolean) =>
       { name: 'slots', ok: ready, blocks: !ready, detail: 'a slot keeps WAL' },
       { name: 'dns', ok: true, blocks: false, detail: 'answers' },
     ],
-  }) as unknown as PairPlan & { ready: boolean }
+  }) as unknown as FailoverPlan & { ready: boolean }
 
 describe('a failover group', () => {
   it('that is ready says which site serves, and how to switch', () => {
-    const { checked, command, lastSwitch } = groupOverviewOf('shop', [run('evaluateReadiness'), run('failback')], { plan: plan(true) })
+    const { checked, command, lastSwitch } = buildGroupOverview('shop', [run('evaluateReadiness'), run('failback')], { plan: plan(true) })
     expect(checked).toMatchObject({ ready: true, primary: 'east', standby: 'west', lag: '0 B behind', failing: [] })
     expect(command).toBe('holdfast failover shop --planned --reason <text>')
     expect(lastSwitch?.type).toBe('failback')
   })
 
   it('that is not says why', () => {
-    const { checked, command } = groupOverviewOf('shop', [run('evaluateReadiness', 'degraded')], { plan: plan(false) })
+    const { checked, command } = buildGroupOverview('shop', [run('evaluateReadiness', 'degraded')], { plan: plan(false) })
     expect(checked?.failing).toEqual([{ name: 'slots', detail: 'a slot keeps WAL' }])
     expect(command).toBe('holdfast readiness shop')
   })
 
   it('that was switched after its checks has the other primary, and is not known to be ready', () => {
     const later = { ...run('failover'), endedAt: '2026-03-10T10:00:00Z' }
-    const switched = groupOverviewOf('shop', [later, run('evaluateReadiness')], { plan: plan(true), report: { from: 'east', to: 'west' } })
-    expect(sitesOf(switched)).toEqual({ primary: 'west', standby: 'east', isChecked: false })
-    expect(sitesOf(groupOverviewOf('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toMatchObject({
+    const switched = buildGroupOverview('shop', [later, run('evaluateReadiness')], {
+      plan: plan(true),
+      report: { from: 'east', to: 'west' },
+    })
+    expect(getCurrentSites(switched)).toEqual({ primary: 'west', standby: 'east', isChecked: false })
+    expect(getCurrentSites(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toMatchObject({
       primary: 'east',
       isChecked: true,
     })
@@ -42,13 +45,13 @@ describe('a failover group', () => {
 
   it('whose last check failed is not ready, whatever an earlier one found', () => {
     const failed = { ...run('evaluateReadiness', 'failed'), endedAt: '2026-03-10T10:00:00Z' }
-    const seen = groupOverviewOf('shop', [failed, run('evaluateReadiness')], { plan: plan(true) })
-    expect([isReady(seen), seen.command]).toEqual([false, 'holdfast readiness shop'])
-    expect(isReady(groupOverviewOf('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toBe(true)
+    const seen = buildGroupOverview('shop', [failed, run('evaluateReadiness')], { plan: plan(true) })
+    expect([isGroupReady(seen), seen.command]).toEqual([false, 'holdfast readiness shop'])
+    expect(isGroupReady(buildGroupOverview('shop', [run('evaluateReadiness')], { plan: plan(true) }))).toBe(true)
   })
 
   it('that nobody checked says how', () => {
-    expect(groupOverviewOf('shop', [])).toEqual({ group: 'shop', command: 'holdfast readiness shop' })
+    expect(buildGroupOverview('shop', [])).toEqual({ group: 'shop', command: 'holdfast readiness shop' })
   })
 })
 
@@ -58,7 +61,7 @@ describe('a run that waits for a person', () => {
 
   it('shows its plan, and the command that approves just that', () => {
     const shown: RunView = { ...view, plan: { hash: 'ab12', text: ['east to west'], approvals: ['bo'], needed: 2 } }
-    expect(waitingOf(waiting, shown)).toMatchObject({
+    expect(describeWaitingRun(waiting, shown)).toMatchObject({
       text: ['east to west', 'Approved by bo; 2 needed'],
       commands: ['holdfast approve failover/shop --plan ab12 --reason <text>', 'holdfast reject failover/shop --reason <text>'],
     })
@@ -66,7 +69,7 @@ describe('a run that waits for a person', () => {
 
   it('says what is missing, or where to look if no worker answers', () => {
     const parked: RunView = { ...view, awaiting: { what: 'fence', why: 'the host does not answer', can: ['attestFenced'] } }
-    expect(waitingOf(waiting, parked).text).toEqual(['fence: the host does not answer'])
-    expect(waitingOf(waiting)).toMatchObject({ text: [], commands: ['holdfast status --run failover/shop'] })
+    expect(describeWaitingRun(waiting, parked).text).toEqual(['fence: the host does not answer'])
+    expect(describeWaitingRun(waiting)).toMatchObject({ text: [], commands: ['holdfast status --run failover/shop'] })
   })
 })

@@ -1,14 +1,21 @@
 /** Feeds the same observations to every surface, and checks that all of them show the same verdict. */
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { nothingSeen, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
+import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import { showStatus } from '../../../src/cli/commands/status.ts'
-import type { Output } from '../../../src/cli/output.ts'
-import { dueNow } from '../../../src/notify/look.ts'
-import { assessHealth, type Health, headlineOf, REASONS, type Reason, titleOf } from '../../../src/state/health.ts'
+import type { CommandOutput } from '../../../src/cli/output.ts'
+import { planNotifications } from '../../../src/notify/look.ts'
+import {
+  assessHealth,
+  type Health,
+  formatHealthHeadline,
+  REASONS,
+  type HealthReason,
+  formatReasonTitle,
+} from '../../../src/state/health.ts'
 import type { Observations, Overview, SourceFacts } from '../../../src/state/overview.ts'
 import { HEALTH_VALUES } from '../../../src/web/metrics.ts'
-import { HEALTH_WORDS } from '../../../src/web/pages/parts.ts'
-import { watchOverview } from '../../../src/web/serve.ts'
+import { HEALTH_LABELS } from '../../../src/web/pages/parts.ts'
+import { createOverviewCache } from '../../../src/web/serve.ts'
 import { AT, CHANNELS, configOf, minutesLater, runOf, well } from '../notify/support.ts'
 
 type State = Partial<Observations>
@@ -17,10 +24,10 @@ const schedule = (facts: object): State => ({ schedules: [{ schedule: 'orders/da
 const fill = (state: 'warn' | 'full'): State => ({ repositories: [{ repository: 'hot', usedBytes: 9, capBytes: 9, state }] })
 const checked = { at: AT, ready: false, primary: 'east', standby: 'west', lag: '0', failing: [] }
 const SHRINK = { id: 'p2', at: AT, heldId: 'p1', measure: 'rows', before: 1000, after: 0 }
-const observe = (state: State): Observations => ({ ...nothingSeen(), at: AT, sources: [well], ...state })
+const observe = (state: State): Observations => ({ ...emptyObservations(), at: AT, sources: [well], ...state })
 
 /** The reason, the observations, the health of the installation, the health of the source, and the exit code. */
-const CASES: [Reason['code'] | 'none', State, Health, Health | undefined, number][] = [
+const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, number][] = [
   ['none', {}, 'recoverable', 'recoverable', 0],
   ['sourceShrank', source({ shrink: SHRINK }), 'failing', 'failing', 3],
   ['backupFailed', source({ failedBackup: 'backup/orders/1' }), 'failing', 'failing', 3],
@@ -80,7 +87,7 @@ async function askAgentTool(): Promise<Overview> {
 function runStatus(overview: Overview) {
   const shown = { json: overview, text: '' }
   const result = (json: Overview, lines: string[]) => Object.assign(shown, { json, text: lines.join('\n') })
-  const exitCode = showStatus({ output: { result } as unknown as Output }, overview, { window: false })
+  const exitCode = showStatus({ output: { result } as unknown as CommandOutput }, overview, { window: false })
   return { ...shown, exitCode }
 }
 
@@ -99,17 +106,17 @@ it.each(CASES)('every surface shows the same verdict for the reason %s', async (
   expect(metrics).toContain(`\nholdfast_health ${HEALTH_VALUES[health]}\n`)
   expect(html.includes('<h1 class="well">')).toBe(code === 'none')
   for (const text of [status.text, html]) {
-    expect(text).toContain(headlineOf(overview))
+    expect(text).toContain(formatHealthHeadline(overview))
     expect(text.includes('can be recovered')).toBe(code === 'none')
     for (const reason of overview.reasons) expect(text.toLowerCase()).toContain(reason.text.toLowerCase())
   }
   if (sourceHealth) {
     expect(status.text).toMatch(new RegExp(`^orders +${sourceHealth} `, 'im'))
     expect(metrics).toContain(`holdfast_source_health{source="orders"} ${HEALTH_VALUES[sourceHealth]}\n`)
-    for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${sourceHealth}">${HEALTH_WORDS[sourceHealth]}</b>`)
+    for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${sourceHealth}">${HEALTH_LABELS[sourceHealth]}</b>`)
   }
-  const { threads } = dueNow({ overview, reasons: new Map() }, configOf(CHANNELS)).watch
-  expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(titleOf))
+  const { threads } = planNotifications({ overview, reasons: new Map() }, configOf(CHANNELS)).watch
+  expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(formatReasonTitle))
 })
 
 it('has a case for every reason', () => {
@@ -118,7 +125,7 @@ it('has a case for every reason', () => {
 
 it('does not show old observations from the cache as recoverable', async () => {
   const readAfter = (minutes: number) =>
-    watchOverview(async () => assessHealth(observe({ at: new Date(Date.now() - minutes * 60_000).toISOString() }))).read()
+    createOverviewCache(async () => assessHealth(observe({ at: new Date(Date.now() - minutes * 60_000).toISOString() }))).read()
   expect(summaryOf(await readAfter(0))).toEqual(['recoverable', 'recoverable', []])
   expect(summaryOf(await readAfter(11))).toEqual(['unknown', 'unknown', ['dataOutdated']])
 })

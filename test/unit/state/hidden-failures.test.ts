@@ -1,27 +1,32 @@
 /** A recent, verified recovery point must not hide these problems. */
 import { expect, it } from 'vitest'
-import { type PointKind, pointId } from '../../../src/core/ids.ts'
+import { type PointKind, formatPointId } from '../../../src/core/ids.ts'
 import type { Manifest } from '../../../src/core/records.ts'
-import { overviewOf, type RunSeen } from '../../../src/state/overview.ts'
-import { statsOf } from '../../../src/state/source-stats.ts'
+import { buildSourceFacts, type RunListing } from '../../../src/state/overview.ts'
+import { computeSourceStats } from '../../../src/state/source-stats.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { failed, point } from '../../support/retention.ts'
 import { AT, overviewOf as assess, minutesLater } from '../notify/support.ts'
 
-const scheduled = (schedule: string, minutes: number, outcome: RunSeen['outcome'], step = { type: 'backup', suffix: '' }): RunSeen => {
+const scheduled = (
+  schedule: string,
+  minutes: number,
+  outcome: RunListing['outcome'],
+  step = { type: 'backup', suffix: '' },
+): RunListing => {
   const at = minutesLater(minutes)
   const workflowId = `holdfast/orders/${schedule}-${at}${step.suffix}`
   return { workflowId, type: step.type, about: 'orders', startedAt: at, endedAt: at, outcome }
 }
 
 /** The reason codes for a source with one verified recovery point, taken `minutes` from now. `runs` are newest first. */
-async function reasonsOf(kind: PointKind, minutes: number, runs: RunSeen[], more: Partial<Manifest> = {}): Promise<string[]> {
+async function reasonsOf(kind: PointKind, minutes: number, runs: RunListing[], more: Partial<Manifest> = {}): Promise<string[]> {
   const store = createMemoryStore()
   const at = minutesLater(minutes)
-  await addPoint(store, pointId(new Date(at), kind), { kind, createdAt: at, completedAt: at, ...more })
+  await addPoint(store, formatPointId(new Date(at), kind), { kind, createdAt: at, completedAt: at, ...more })
   const points = (await catalogOn(store).listPoints('orders')).map((one) => ({ ...one, good: true }))
-  const facts = overviewOf('orders', { driver: 'files', freshness: '25h', points, runs, now: Date.parse(AT) })
+  const facts = buildSourceFacts('orders', { driver: 'files', freshness: '25h', points, runs, now: Date.parse(AT) })
   return assess({ sources: [facts], runs }).reasons.map(({ code }) => code)
 }
 
@@ -58,5 +63,5 @@ it('a recovery point that is dated in the future does not count as fresh', async
 
 it('stats alerts on a failed verification', () => {
   const damaged = point(0, failed)
-  expect(statsOf([damaged], {}).alerts).toEqual([`The verification of ${damaged.id} failed`])
+  expect(computeSourceStats([damaged], {}).alerts).toEqual([`The verification of ${damaged.id} failed`])
 })

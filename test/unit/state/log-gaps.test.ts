@@ -1,19 +1,19 @@
 import { expect, it } from 'vitest'
 import type { Config } from '../../../src/config/schema.ts'
-import type { Windows } from '../../../src/core/planning.ts'
-import { createLookAtLogs } from '../../../src/state/log-gaps.ts'
+import type { RecoveryWindows } from '../../../src/core/planning.ts'
+import { createWalInspector } from '../../../src/state/log-gaps.ts'
 
 it('each log is looked at every ten minutes; one that cannot be read is told', async () => {
   const config = { sources: { orders: {}, files: {}, far: {} } } as unknown as Config
   const asked: string[] = []
   const found = { windows: [], gaps: [{ timeline: 1, missing: 3, afterWal: 'a', beforeWal: 'b' }] }
-  const windows: Record<string, (() => Promise<Windows>) | undefined> = {
+  const windows: Record<string, (() => Promise<RecoveryWindows>) | undefined> = {
     orders: async () => found,
     far: async () => {
       throw new Error('the archive does not answer')
     },
   }
-  const look = createLookAtLogs(
+  const look = createWalInspector(
     {
       async repositoryDriver(source) {
         asked.push(source)

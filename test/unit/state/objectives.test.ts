@@ -1,9 +1,15 @@
 import { describe, expect, it } from 'vitest'
-import { objectiveLines } from '../../../src/cli/status-lines.ts'
+import { formatObjectives } from '../../../src/cli/status-lines.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
 import { healthIncidents } from '../../../src/notify/health.ts'
-import { type LogSeen, missedText, missesRpo, missesRto, standingOf } from '../../../src/state/objectives.ts'
-import { overviewOf } from '../../../src/state/overview.ts'
+import {
+  type ObservedWindows,
+  describeMissedObjective,
+  missesRpo,
+  missesRto,
+  computeObjectiveStatus,
+} from '../../../src/state/objectives.ts'
+import { buildSourceFacts } from '../../../src/state/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')
@@ -12,20 +18,20 @@ const point = (minutes: number, good = true) =>
   ({ source: 'orders', id: `point-${minutes}`, createdAt: ago(minutes), completedAt: ago(minutes - 1), good }) as PointSummary
 
 /** Looked at five minutes ago. */
-const log = (from: number, to: number, more: Partial<LogSeen> = {}): LogSeen => ({
+const log = (from: number, to: number, more: Partial<ObservedWindows> = {}): ObservedWindows => ({
   lookedAt: NOW - 5 * 60_000,
   windows: [{ timeline: 1, from: { lsn: '0/1', time: ago(from), label: 'a' }, to: { lsn: '0/9', time: ago(to), wal: 'b' } }],
   gaps: [],
   ...more,
 })
 const gap = { timeline: 1, missing: 1, afterWal: 'a', beforeWal: 'b' }
-const lossOf = (seen?: LogSeen, verified: PointSummary | undefined = point(600)) =>
-  standingOf({ verified, log: seen, now: NOW }).lossSeconds
+const lossOf = (seen?: ObservedWindows, verified: PointSummary | undefined = point(600)) =>
+  computeObjectiveStatus({ verified, log: seen, now: NOW }).lossSeconds
 
 describe('what would be lost now', () => {
   it('is what came since the newest verified recovery point', () => {
     expect(lossOf()).toBe(600 * 60)
-    expect(standingOf({ verified: undefined, now: NOW })).toEqual({})
+    expect(computeObjectiveStatus({ verified: undefined, now: NOW })).toEqual({})
   })
 
   it('is what came since the last log, as it was when somebody looked', () => {
@@ -43,19 +49,19 @@ describe('what would be lost now', () => {
 
 describe('an objective', () => {
   const standing = (rpo: string, rto: string) =>
-    standingOf({ objectives: { rpo, rto }, verified: point(20), restoreSeconds: 1800, now: NOW })
+    computeObjectiveStatus({ objectives: { rpo, rto }, verified: point(20), restoreSeconds: 1800, now: NOW })
 
   it('is missed beyond it, and kept up to it', () => {
     expect([missesRpo(standing('20m', '30m')), missesRto(standing('20m', '30m'))]).toEqual([false, false])
     expect([missesRpo(standing('19m', '29m')), missesRto(standing('19m', '29m'))]).toEqual([true, true])
-    expect(missedText(standing('20m', '30m'))).toBeUndefined()
+    expect(describeMissedObjective(standing('20m', '30m'))).toBeUndefined()
   })
 
   it('is shown beside the value, loudly where it is missed', () => {
-    const lines = (rpo: string, rto: string) => objectiveLines({ source: 'orders', points: 1, ...standing(rpo, rto) })
+    const lines = (rpo: string, rto: string) => formatObjectives({ source: 'orders', points: 1, ...standing(rpo, rto) })
     expect(lines('1h', '1h')).toEqual(['orders: would lose at most 20 min (objective: 1 h), a restore takes 30 min (objective: 1 h)'])
     expect(lines('15m', '1h')[0]).toMatch(/^OBJECTIVE MISSED orders: /)
-    expect(objectiveLines({ source: 'orders', points: 1, lossSeconds: 1200 })).toEqual([])
+    expect(formatObjectives({ source: 'orders', points: 1, lossSeconds: 1200 })).toEqual([])
   })
 
   it.each([
@@ -64,7 +70,7 @@ describe('an objective', () => {
     ['a log that is no longer shipped', { points: [point(90)], log: log(90, 60) }, 'holdfast doctor --only sources'],
     ['a slow restore', { points: [point(1)], restoreSeconds: 7200 }, 'holdfast show orders point-1'],
   ])('that is missed by %s needs somebody, who is told what to do', (_, seen, command) => {
-    const source = overviewOf('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
+    const source = buildSourceFacts('orders', { driver: 'x', objectives: { rpo: '15m', rto: '1h' }, runs: [], now: NOW, ...seen })
     const state = stateOf({ sources: [source] })
     expect([state.sources[0]?.health, state.reasons[0]?.command]).toEqual(['missed', command])
     const incidents = healthIncidents(state, configOf('{}'), new Map())

@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { worstFirst } from '../../../src/state/health.ts'
-import { type Known, overviewOf, type RunSeen } from '../../../src/state/overview.ts'
+import { sortByHealth } from '../../../src/state/health.ts'
+import { type SourceFactsInput, buildSourceFacts, type RunListing } from '../../../src/state/overview.ts'
 import { overviewOf as assess } from '../notify/support.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')
@@ -22,8 +22,15 @@ function point(hours: number, verified?: boolean): PointSummary {
     ...(verified !== undefined && { proof: { depth: 'full', at: createdAt, ok: verified } }),
   }
 }
-const known = (more: Partial<Known>): Known => ({ driver: 'postgres-logical', freshness: '25h', points: [], runs: [], now: NOW, ...more })
-const backup = (hours: number, outcome: RunSeen['outcome']): RunSeen => ({
+const known = (more: Partial<SourceFactsInput>): SourceFactsInput => ({
+  driver: 'postgres-logical',
+  freshness: '25h',
+  points: [],
+  runs: [],
+  now: NOW,
+  ...more,
+})
+const backup = (hours: number, outcome: RunListing['outcome']): RunListing => ({
   ...{ workflowId: `backup/orders/${hours}`, type: 'backup', about: 'orders', startedAt: ago(hours), endedAt: ago(hours), outcome },
 })
 
@@ -65,16 +72,16 @@ describe('a source', () => {
       undefined,
     ],
   ])('is %s with %s', (health, _, given, command) => {
-    const [source] = assess({ at: ago(0), sources: [overviewOf('orders', given)] }).sources
+    const [source] = assess({ at: ago(0), sources: [buildSourceFacts('orders', given)] }).sources
     expect([source?.health, source?.reasons[0]?.command]).toEqual([health, command])
   })
 
   it('can go back to its newest verified recovery point, not to a newer one that is not', () => {
-    expect(overviewOf('orders', known({ points: [point(1), point(5, true), point(20, true)] })).verified?.at).toBe(ago(5))
+    expect(buildSourceFacts('orders', known({ points: [point(1), point(5, true), point(20, true)] })).verified?.at).toBe(ago(5))
   })
 
   it('shows the worst of each day, today last', () => {
-    const { days } = overviewOf(
+    const { days } = buildSourceFacts(
       'orders',
       known({ points: [point(1, true), point(25), point(26, true), point(49, false)], runs: [backup(73, 'failed')] }),
     )
@@ -84,7 +91,13 @@ describe('a source', () => {
 })
 
 it('those that need somebody come first', () => {
-  const of = (source: string, points: PointSummary[]) => overviewOf(source, known({ points: points.map((one) => ({ ...one, source })) }))
+  const of = (source: string, points: PointSummary[]) =>
+    buildSourceFacts(source, known({ points: points.map((one) => ({ ...one, source })) }))
   const all = [of('fine', [point(1, true)]), of('old', [point(40, true)]), of('bad', [point(1, false)]), of('also-fine', [point(1, true)])]
-  expect(worstFirst(assess({ at: ago(0), sources: all }).sources).map(({ source }) => source)).toEqual(['bad', 'old', 'also-fine', 'fine'])
+  expect(sortByHealth(assess({ at: ago(0), sources: all }).sources).map(({ source }) => source)).toEqual([
+    'bad',
+    'old',
+    'also-fine',
+    'fine',
+  ])
 })

@@ -1,6 +1,6 @@
 import { afterEach, expect, it, vi } from 'vitest'
-import { type PointKind, pointId } from '../../../src/core/ids.ts'
-import { createCollect } from '../../../src/state/collect.ts'
+import { type PointKind, formatPointId } from '../../../src/core/ids.ts'
+import { createOverviewCollector } from '../../../src/state/collect.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
@@ -15,11 +15,11 @@ async function replicaReasons(settings: string, ages: { hot: number[]; dr: numbe
   for (const name of ['hot', 'dr'] as const)
     for (const hours of ages[name]) {
       const at = new Date(NOW - hours * 3_600_000)
-      await addPoint(stores[name], pointId(at, kind), { kind, createdAt: at.toISOString() })
+      await addPoint(stores[name], formatPointId(at, kind), { kind, createdAt: at.toISOString() })
     }
   const config = configOf('{}', `{ orders: { driver: files, root: /etc, repository: hot, ${settings} } }`)
   const services = { catalog: async (name: string) => catalogOn(stores[name as 'hot' | 'dr']), repositoryDriver: async () => ({}) }
-  const { reasons } = await createCollect({ config, services })()
+  const { reasons } = await createOverviewCollector({ config, services })()
   return reasons.filter(({ code }) => code.startsWith('replica') || code === 'primaryMissing')
 }
 

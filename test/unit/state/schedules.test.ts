@@ -1,7 +1,7 @@
 import type { ScheduleSummary } from '@temporalio/client'
 import { expect, it } from 'vitest'
 import { parseConfig } from '../../../src/config/load.ts'
-import { lookAtSchedules } from '../../../src/state/schedules.ts'
+import { inspectSchedules } from '../../../src/state/schedules.ts'
 
 const NOW = Date.parse('2026-03-11T10:20:00Z')
 const configWith = (more = '') =>
@@ -20,7 +20,7 @@ async function inspect(last: string, now: number, { running = [] as string[], co
   const info = { createdAt: new Date(0), recentActions: [{ takenAt: new Date(last) }], runningActions }
   const schedule = { scheduleId: 'holdfast/orders/scheduled', state: { paused: false }, info }
   const client = { schedule: { getHandle: () => ({ describe: async () => schedule }) } } as never
-  return (await lookAtSchedules(client, config, [schedule as unknown as ScheduleSummary], now))[0]
+  return (await inspectSchedules(client, config, [schedule as unknown as ScheduleSummary], now))[0]
 }
 
 it.each([

@@ -1,7 +1,7 @@
 import { expect, it } from 'vitest'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { HoldfastError } from '../../../src/core/errors.ts'
-import { createCollect } from '../../../src/state/collect.ts'
+import { createOverviewCollector } from '../../../src/state/collect.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { addPoint, catalogOn } from '../../support/catalog.ts'
 import { configOf } from '../notify/support.ts'
@@ -22,7 +22,7 @@ it('a repository that does not answer hides nothing of what the others have', as
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody is there')
   }
   const services = { catalog, repositoryDriver: async () => ({}) }
-  const { sources, silent, problems, repositories } = await createCollect({ config, services, client })()
+  const { sources, silent, problems, repositories } = await createOverviewCollector({ config, services, client })()
   expect(sources.map(({ source, health, isUnknown = false, points }) => [source, health, isUnknown, points])).toEqual([
     ['orders', 'unknown', true, 0],
     ['users', 'unverified', false, 1],
@@ -40,6 +40,10 @@ it('an empty mount point is reported as the wrong repository, not as a source wi
   const client = async () => {
     throw new HoldfastError('TEMPORAL_UNREACHABLE', 'nobody is there')
   }
-  const { reasons } = await createCollect({ config: configOf('{}'), services: { catalog, repositoryDriver: async () => ({}) }, client })()
+  const { reasons } = await createOverviewCollector({
+    config: configOf('{}'),
+    services: { catalog, repositoryDriver: async () => ({}) },
+    client,
+  })()
   expect(reasons.map(({ code }) => code)).toEqual(['repositoryMismatch', 'temporalUnreachable'])
 })

@@ -1,9 +1,9 @@
 import { expect, it, vi } from 'vitest'
-import { createWatched } from '../../../src/state/watch.ts'
+import { createRefreshingCache } from '../../../src/state/watch.ts'
 
 it('a state is read once for all who ask at the same time', async () => {
   let looks = 0
-  const state = createWatched(async () => ++looks, 60_000)
+  const state = createRefreshingCache(async () => ++looks, 60_000)
   expect(await Promise.all([state.read(), state.read(), state.read()])).toEqual([1, 1, 1])
   expect(await state.read()).toBe(1)
 })
@@ -17,7 +17,7 @@ it('a look that did not find everything is made again soon, however long it took
       vi.setSystemTime(Date.now() + 16_000)
       return looks
     }
-    const state = createWatched(look, 10_000, (found) => found > 2)
+    const state = createRefreshingCache(look, 10_000, (found) => found > 2)
     for (const expected of [1, 2, 3, 3]) {
       expect(await state.read()).toBe(expected)
       vi.setSystemTime(Date.now() + 11_000)
@@ -31,7 +31,7 @@ it('what was known before is not shown while nobody can look', async () => {
   vi.useFakeTimers()
   try {
     let isAway = false
-    const state = createWatched(async () => {
+    const state = createRefreshingCache(async () => {
       if (isAway) throw new Error('the store is away')
       return 'all is well'
     }, 10_000)
@@ -50,7 +50,7 @@ it('what was known before is not shown while nobody can look', async () => {
 
 it('a look that failed is told to who waits for it, and made again for the next', async () => {
   let looks = 0
-  const state = createWatched(async () => {
+  const state = createRefreshingCache(async () => {
     looks += 1
     if (looks === 1) throw new Error('the store is away')
     return looks
@@ -62,7 +62,7 @@ it('a look that failed is told to who waits for it, and made again for the next'
 it('a state from before a change is not shown after it, nor that of a look that had begun by then', async () => {
   let looks = 0
   let end = () => {}
-  const state = createWatched(async () => {
+  const state = createRefreshingCache(async () => {
     looks += 1
     if (looks === 2) await new Promise<void>((resolve) => (end = resolve))
     return looks
@@ -80,7 +80,7 @@ it('a look that takes long is not made for everybody who asks', async () => {
   vi.useFakeTimers()
   try {
     let looks = 0
-    const state = createWatched(async () => {
+    const state = createRefreshingCache(async () => {
       looks += 1
       vi.setSystemTime(Date.now() + 16_000)
       return looks
@@ -102,7 +102,7 @@ it('one slow look, as while everything starts, does not keep its state on the pa
   vi.useFakeTimers({ toFake: ['Date'] })
   try {
     let looks = 0
-    const watched = createWatched(async () => {
+    const watched = createRefreshingCache(async () => {
       vi.setSystemTime(Date.now() + 15_000)
       return ++looks
     }, 10_000)

@@ -2,10 +2,10 @@ import { mkdir, mkdtemp, readdir, rm, stat, utimes, writeFile } from 'node:fs/pr
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { createFolderStore } from '../../../src/storage/folder.ts'
 import { openStore } from '../../../src/storage/open.ts'
-import { type ObjectInfo, readAll, type Store } from '../../../src/storage/store.ts'
+import { type ObjectInfo, readObject, type Store } from '../../../src/storage/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 import { initFolderRepository } from '../../../scripts/toolbox/repositories.ts'
 
@@ -32,7 +32,7 @@ describe('a folder', () => {
     await put('a/b/c')
     const upload = await store.startUpload('a/d')
     await upload.part(1, body)
-    await upload.complete({ size: body.length, crc32: crc32Of(body) })
+    await upload.complete({ size: body.length, crc32: computeCrc32(body) })
     expect(await readdir(join(dir, 'a'), { recursive: true })).toEqual(expect.arrayContaining(['b', 'b/c', 'd']))
     expect(await readdir(join(dir, '.uploads'))).toEqual([])
   })
@@ -109,6 +109,6 @@ describe('a folder', () => {
     const opened = await openStore('hot', await initFolderRepository(dir))
     expect(opened.name).toBe(`folder:${dir}`)
     expect(await opened.put('x', body, { ifAbsent: true })).toBe('created')
-    expect(await readAll(opened, 'x')).toEqual(body)
+    expect(await readObject(opened, 'x')).toEqual(body)
   })
 })

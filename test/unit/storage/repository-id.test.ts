@@ -6,17 +6,17 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createBackupActivities } from '../../../activities/backup.ts'
-import { createCopyActivities } from '../../../activities/copies.ts'
+import { createReplicationActivities } from '../../../activities/copies.ts'
 import { createKeyActivities } from '../../../activities/keys.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import { initFolderRepository, initRepositories } from '../../../scripts/toolbox/repositories.ts'
 import { createProgram } from '../../../src/cli/program.ts'
 import { loadConfig } from '../../../src/config/load.ts'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { openStore } from '../../../src/storage/open.ts'
 import { encodeRepositoryId, guardWrites, REPOSITORY_ID_KEY } from '../../../src/storage/repository-id.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { createServices, openServices } from '../../../workers/services.ts'
 import { inActivity } from '../../support/activity.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
@@ -87,7 +87,7 @@ describe.each([
     const before = await filesIn(hot)
     await expect(store.put('small', BODY, { ifAbsent: true })).rejects.toMatchObject(REFUSED)
     await expect(store.startUpload('other')).rejects.toMatchObject(REFUSED)
-    await expect(upload.complete({ size: BODY.length, crc32: crc32Of(BODY) })).rejects.toMatchObject(REFUSED)
+    await expect(upload.complete({ size: BODY.length, crc32: computeCrc32(BODY) })).rejects.toMatchObject(REFUSED)
     await expect(store.abortUpload(upload)).rejects.toMatchObject(REFUSED)
     await expect(store.delete(REPOSITORY_ID_KEY)).rejects.toMatchObject(REFUSED)
     expect(await filesIn(hot)).toEqual(before)
@@ -119,7 +119,7 @@ describe.each([
       expect(inActivity(activity)).rejects.toMatchObject({ ...REFUSED, object })
 
     await replaceDisk(join(dir, 'dr'), createReplacement)
-    await expectRefusal('dr', () => createCopyActivities(services).planCopies({ source: 'orders', to: 'dr' }))
+    await expectRefusal('dr', () => createReplicationActivities(services).planCopies({ source: 'orders', to: 'dr' }))
     await expectRefusal('dr', () => planRetention({ source: 'orders', repository: 'dr' }))
     await expectRefusal('dr', () => createKeyActivities(services).rotateKeys({ source: 'orders', dryRun: false }))
 
@@ -208,6 +208,6 @@ it('holdfast init creates the repository that it configures', async () => {
   await holdfast('init', '--no-connection')
   const store = await openServices(await loadConfig(configFile)).store('hot')
   await store.put('small', BODY, { ifAbsent: true })
-  expect(await readAll(store, 'small')).toEqual(BODY)
+  expect(await readObject(store, 'small')).toEqual(BODY)
   expect(await configuredId()).toMatch(/^[0-9a-f-]{36}$/)
 })

@@ -2,10 +2,10 @@ import { randomBytes } from 'node:crypto'
 import { Readable } from 'node:stream'
 import { beforeEach, describe, expect, it } from 'vitest'
 import type { HoldfastError } from '../../../src/core/errors.ts'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 import { createFaultyStore, type FaultyStore } from '../../support/faulty.ts'
 
@@ -19,7 +19,7 @@ beforeEach(() => {
   store = createRetryingStore(faulty, { attempts: 4, firstPauseMs: 1 })
 })
 const put = (text = 'body') => store.put(KEY, Buffer.from(text), { ifAbsent: true })
-const whole = (body: Buffer) => ({ size: body.length, crc32: crc32Of(body) })
+const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
 
 describe('retries', () => {
   it('get over a store that is busy for a while', async () => {
@@ -29,7 +29,7 @@ describe('retries', () => {
     faulty.failNext('delete', 'busy', 3)
     expect(await put()).toBe('created')
     expect(await store.head(KEY)).toMatchObject({ size: 4 })
-    expect(String(await readAll(store, KEY))).toBe('body')
+    expect(String(await readObject(store, KEY))).toBe('body')
     expect(await store.delete(KEY)).toBe('deleted')
   })
 
@@ -64,7 +64,7 @@ describe('a lost reply', () => {
     await put('others')
     faulty.failNext('put', 'busy')
     expect(await put()).toBe('exists')
-    expect(String(await readAll(store, KEY))).toBe('others')
+    expect(String(await readObject(store, KEY))).toBe('others')
   })
 
   it('to a delete counts as deleted', async () => {
@@ -103,7 +103,7 @@ describe('a stream that is cut', () => {
     const body = randomBytes(1_000_000)
     await store.put(KEY, body, { ifAbsent: true })
     faulty.failNext('get', 'cut', 9)
-    expect((await readAll(store, KEY)).equals(body)).toBe(true)
+    expect((await readObject(store, KEY)).equals(body)).toBe(true)
     expect(faulty.calls.get).toBe(10)
     faulty.failNext('get', 'cut', 2)
     expect(Buffer.concat(await (await store.get(KEY, { start: 500_000 })).toArray()).equals(body.subarray(500_000))).toBe(true)
@@ -113,7 +113,7 @@ describe('a stream that is cut', () => {
     await store.put(KEY, randomBytes(1_000_000), { ifAbsent: true })
     faulty.failNext('get', 'cut')
     faulty.failNext('get', 'busy', 99)
-    await expect(readAll(store, KEY)).rejects.toMatchObject({
+    await expect(readObject(store, KEY)).rejects.toMatchObject({
       code: 'STORE_UNREACHABLE',
       message: expect.stringContaining('Cannot read a/key in memory: 4 attempts failed'),
     })
@@ -149,7 +149,7 @@ it('parts and the start of an upload are retried', async () => {
   await upload.part(1, Buffer.from('x'))
   await upload.complete(whole(Buffer.from('x')))
   await upload.abort()
-  expect(String(await readAll(store, KEY))).toBe('x')
+  expect(String(await readObject(store, KEY))).toBe('x')
 })
 
 it('waiting for the next try ends when the caller gives up', async () => {

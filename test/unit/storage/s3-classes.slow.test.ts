@@ -1,10 +1,10 @@
 /** Objects moved between storage classes, on the stand-in for S3 that has them. */
 import { CopyObjectCommand, ListObjectVersionsCommand, PutObjectCommand, PutObjectRetentionCommand } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
-import { crc32Of } from '../../../src/storage/crc.ts'
-import { createS3Classes } from '../../../src/storage/s3-classes.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
+import { createS3StorageClasses } from '../../../src/storage/s3-classes.ts'
 import type { S3Context } from '../../../src/storage/s3-upload.ts'
-import { readAll, type Classes, type Store } from '../../../src/storage/store.ts'
+import { readObject, type StorageClassOperations, type Store } from '../../../src/storage/store.ts'
 import { type ArchivingS3, startArchivingS3 } from '../../support/archived.ts'
 
 let s3: ArchivingS3
@@ -17,14 +17,14 @@ beforeAll(async () => {
 afterAll(async () => s3?.stop())
 
 const KEY = 'holdfast/v1/orders/data/a+b=%41.zst'
-const classesOf = ({ classes }: Store): Classes => classes as Classes
+const classesOf = ({ classes }: Store): StorageClassOperations => classes as StorageClassOperations
 const versionsOf = async (Bucket: string) => (await s3.client.send(new ListObjectVersionsCommand({ Bucket }))).Versions ?? []
 
 async function upload(store: Store, key: string, body: Buffer): Promise<void> {
   const parts = await store.startUpload(key)
   const step = Math.max(store.minPartBytes, 1)
   for (let from = 0, number = 1; from < body.length; from += step, number++) await parts.part(number, body.subarray(from, from + step))
-  await parts.complete({ size: body.length, crc32: crc32Of(body) })
+  await parts.complete({ size: body.length, crc32: computeCrc32(body) })
 }
 
 it('an object is moved into another class with its bytes and its checksum, once', async () => {
@@ -34,7 +34,7 @@ it('an object is moved into another class with its bytes and its checksum, once'
   const before = await store.head(KEY)
   expect(await classesOf(store).moveTo(KEY, 'STANDARD_IA')).toBe('moved')
   expect(await store.head(KEY)).toEqual({ ...before, modified: expect.any(Date), storageClass: 'STANDARD_IA' })
-  expect(await readAll(store, KEY)).toEqual(body)
+  expect(await readObject(store, KEY)).toEqual(body)
   expect(await classesOf(store).moveTo(KEY, 'STANDARD_IA')).toBe('there')
   expect(await classesOf(store).moveTo('holdfast/none', 'STANDARD_IA')).toBe('absent')
   for await (const info of store.list('holdfast/')) expect(info).toMatchObject({ key: KEY, storageClass: 'STANDARD_IA' })
@@ -53,7 +53,7 @@ it('one in an archive is refused by its own code until it was asked for and has 
   await classesOf(store).thaw(key, { tier: 'Standard', days: 3 })
   await expect(store.get(key)).rejects.toMatchObject({ code: 'POINT_ARCHIVED' })
   await expect.poll(async () => (await store.head(key))?.thaw).toBe('readable')
-  expect(String(await readAll(store, key))).toBe('kept for years')
+  expect(String(await readObject(store, key))).toBe('kept for years')
 })
 
 it('what is larger is moved in parts, and an upload that a killed try left goes with it', async () => {
@@ -65,7 +65,7 @@ it('what is larger is moved in parts, and an upload that a killed try left goes 
   await store.startUpload(key)
   expect(await classesOf(store).moveTo(key, 'GLACIER_IR')).toBe('moved')
   expect(await store.head(key)).toMatchObject({ size: body.length, storageClass: 'GLACIER_IR', ...(crc32 && { crc32 }) })
-  expect((await readAll(store, key)).equals(body)).toBe(true)
+  expect((await readObject(store, key)).equals(body)).toBe(true)
   const left: unknown[] = []
   for await (const pending of store.pendingUploads('holdfast/')) left.push(pending)
   expect(left).toEqual([])
@@ -132,7 +132,7 @@ it('what another try has put over the copy of this one stays', async () => {
   }
   const client = betweenHeadAndListing(seen)
   const context = { client, bucket: 'two-tries', full: (key: string) => `kept here/${key}`, name: 's3', problem: (error: unknown) => error }
-  expect(await createS3Classes(context as unknown as S3Context).moveTo(KEY, 'GLACIER')).toBe('moved')
+  expect(await createS3StorageClasses(context as unknown as S3Context).moveTo(KEY, 'GLACIER')).toBe('moved')
   const [current, copy, ...more] = await versionsOf('two-tries')
   expect([current?.VersionId, copy?.StorageClass, more]).toEqual([newer, 'GLACIER', []])
   expect(newer).toBeDefined()

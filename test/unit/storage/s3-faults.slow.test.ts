@@ -3,15 +3,15 @@ import { randomBytes } from 'node:crypto'
 import { ListObjectVersionsCommand, PutObjectRetentionCommand, S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
 import { createS3Store } from '../../../src/storage/s3.ts'
 import type { S3Options } from '../../../src/storage/s3-client.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { type FlakyProxy, startFlakyProxy } from '../../support/flaky-proxy.ts'
 
 const MiB = 1024 * 1024
-const whole = (body: Buffer) => ({ size: body.length, crc32: crc32Of(body) })
+const whole = (body: Buffer) => ({ size: body.length, crc32: computeCrc32(body) })
 const is =
   (method: string, part = '') =>
   (m: string, url: string) =>
@@ -101,8 +101,8 @@ describe('S3 whose reply is lost', () => {
     proxy.failNext(is('PUT', key), 'lost reply')
     await upload.part(2, body.subarray(5 * MiB))
     proxy.failNext(is('POST', key), 'lost reply')
-    expect(await upload.complete(whole(body))).toMatchObject({ size: body.length, crc32: crc32Of(body) })
-    expect((await readAll(store, key)).equals(body)).toBe(true)
+    expect(await upload.complete(whole(body))).toMatchObject({ size: body.length, crc32: computeCrc32(body) })
+    expect((await readObject(store, key)).equals(body)).toBe(true)
   })
 })
 
@@ -141,14 +141,14 @@ describe('S3 that stops in the middle', () => {
     const { key } = await stored()
     proxy.failNext(is('GET', key), fault)
     const impatient = open({ idleMs: 2_000 })
-    await expect(readAll(impatient, key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true, object: key })
+    await expect(readObject(impatient, key)).rejects.toMatchObject({ code: 'STORE_UNREACHABLE', retryable: true, object: key })
     impatient.close()
   })
 
   it('of a download goes on from there with retries', async () => {
     const { key, body } = await stored()
     proxy.failNext(is('GET', key), 'cut', 3)
-    expect((await readAll(store, key)).equals(body)).toBe(true)
+    expect((await readObject(store, key)).equals(body)).toBe(true)
   })
 
   it('of a listing lists everything with retries', async () => {

@@ -5,11 +5,11 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { buffer } from 'node:stream/consumers'
 import { expect, it, onTestFinished } from 'vitest'
-import { crc32Of } from '../../../src/storage/crc.ts'
+import { computeCrc32 } from '../../../src/storage/crc.ts'
 import { probeStore } from '../../../src/storage/probe.ts'
 import { createS3Store } from '../../../src/storage/s3.ts'
 import type { S3Options } from '../../../src/storage/s3-client.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 
 const BODY = Buffer.from('body')
 const CHECKSUM = /checksum|mp-object-size/
@@ -57,7 +57,7 @@ const put = (store: Store, body = BODY) => store.put('small', body, { ifAbsent: 
 async function upload(store: Store, body = BODY) {
   const pending = await store.startUpload('large')
   await pending.part(1, body)
-  return pending.complete({ size: body.length, crc32: crc32Of(body) })
+  return pending.complete({ size: body.length, crc32: computeCrc32(body) })
 }
 
 const NO_CHECKSUMS = { feature: 'checksum headers', setting: 'checksums: false', options: { checksums: false } }
@@ -102,7 +102,7 @@ it('does not overwrite an object on a store that ignores If-None-Match', async (
   await Promise.all([put(store), upload(store)])
   expect(await put(store, Buffer.from('other'))).toBe('exists')
   await expect(upload(store, Buffer.from('other'))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
-  for (const key of ['small', 'large']) expect(await readAll(store, key)).toEqual(BODY)
+  for (const key of ['small', 'large']) expect(await readObject(store, key)).toEqual(BODY)
 })
 
 it('does not report "created" if another writer overwrote the object', async () => {

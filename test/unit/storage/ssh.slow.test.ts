@@ -7,9 +7,9 @@ import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type SshServer, startSsh } from '../../../scripts/toolbox/ssh.ts'
 import { until } from '../../../src/process/wait.ts'
 import { createSshStore } from '../../../src/storage/ssh.ts'
-import { FAR, PUT } from '../../../src/storage/ssh-far.ts'
+import { SCRIPT_EXIT_CODES, PUT_SCRIPT } from '../../../src/storage/ssh-far.ts'
 import { sha256 } from '../../../src/storage/ssh-object.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
 import { keysIn } from '../../support/catalog.ts'
 
 let dir: string
@@ -75,11 +75,11 @@ it('a folder that is not there is trouble, never an empty store: its disk may no
 
 it('bytes that did not all arrive become no object, and leave no file', async () => {
   const body = Buffer.from('all of it')
-  const far = (input: Buffer) => spawnSync('sh', ['-c', PUT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
-  expect(far(body.subarray(0, 3)).status).toBe(FAR.unlike)
+  const far = (input: Buffer) => spawnSync('sh', ['-c', PUT_SCRIPT, 'holdfast', path, 'a/key', sha256(body), 'keep', 'unique'], { input })
+  expect(far(body.subarray(0, 3)).status).toBe(SCRIPT_EXIT_CODES.unlike)
   expect(await readdir(path, { recursive: true })).toEqual(['.uploads'])
   expect(far(body).status).toBe(0)
-  await on(async (store) => expect(String(await readAll(store, 'a/key'))).toBe('all of it'))
+  await on(async (store) => expect(String(await readObject(store, 'a/key'))).toBe('all of it'))
 })
 
 it('keys that a shell would read otherwise are kept as they are', async () => {
@@ -88,7 +88,7 @@ it('keys that a shell would read otherwise are kept as they are', async () => {
     for (const key of keys) {
       expect(await put(store, key)).toBe('created')
       expect(await put(store, key)).toBe('exists')
-      expect(String(await readAll(store, key))).toBe('body')
+      expect(String(await readObject(store, key))).toBe('body')
     }
     expect(await keysIn(store)).toEqual([...keys].sort())
     for (const key of keys) expect(await store.delete(key)).toBe('deleted')

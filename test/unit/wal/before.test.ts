@@ -2,10 +2,10 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { segmentName } from '../../../src/core/wal.ts'
-import { filesBefore } from '../../../src/wal/before.ts'
+import { selectWalFilesBefore } from '../../../src/wal/before.ts'
 
 const held = (...names: string[]) => names.map((name) => ({ name, archivedAt: new Date(0), storedBytes: 1, objects: [] }))
-const going = (names: string[], oldest: string) => filesBefore(held(...names), oldest, 'shop').map(({ name }) => name)
+const going = (names: string[], oldest: string) => selectWalFilesBefore(held(...names), oldest, 'shop').map(({ name }) => name)
 const at = (timeline: number, number: number) => segmentName({ timeline, number })
 
 it('everything that is named for an older segment goes, the oldest first; it and histories stay', () => {

@@ -1,14 +1,14 @@
 /** What an archive holds and lacks: over the bounds of names, across a change of timeline, for other sizes of segments. */
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { type Archive, segmentName } from '../../../src/core/wal.ts'
+import { type WalArchiveListing, segmentName } from '../../../src/core/wal.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { contentsOf, gapsOf } from '../../../src/wal/contents.ts'
+import { summarizeWalArchive, findWalGaps } from '../../../src/wal/contents.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 
 const SIZE = 16 * MIB
-const archiveOf = (names: string[], histories: Archive['histories'] = {}): Archive => ({
+const archiveOf = (names: string[], histories: WalArchiveListing['histories'] = {}): WalArchiveListing => ({
   segmentBytes: SIZE,
   segments: names.map((wal) => ({ wal, storedAt: '2026-01-01T00:00:00Z' })),
   histories,
@@ -17,11 +17,11 @@ const names = (timeline: number, ...numbers: number[]) => numbers.map((number) =
 
 describe('gaps', () => {
   it('are none between segments that follow each other, over the bound where the name jumps', () => {
-    expect(gapsOf(archiveOf(['0000000100000000000000FE', '0000000100000000000000FF', '000000010000000100000000']))).toEqual([])
+    expect(findWalGaps(archiveOf(['0000000100000000000000FE', '0000000100000000000000FF', '000000010000000100000000']))).toEqual([])
   })
 
   it('name the first and the last segment that is missing', () => {
-    expect(gapsOf(archiveOf(names(1, 0xfd, 0x102)))).toEqual([
+    expect(findWalGaps(archiveOf(names(1, 0xfd, 0x102)))).toEqual([
       { from: '0000000100000000000000FE', to: '000000010000000100000001', segments: 4 },
     ])
   })
@@ -30,7 +30,7 @@ describe('gaps', () => {
     const held = fc.uniqueArray(fc.integer({ min: 0, max: 600 }), { minLength: 1 })
     fc.assert(
       fc.property(held, (numbers) => {
-        const missing = gapsOf(archiveOf(names(1, ...numbers))).reduce((sum, { segments }) => sum + segments, 0)
+        const missing = findWalGaps(archiveOf(names(1, ...numbers))).reduce((sum, { segments }) => sum + segments, 0)
         expect(missing).toBe(Math.max(...numbers) - Math.min(...numbers) + 1 - numbers.length)
       }),
     )
@@ -39,18 +39,18 @@ describe('gaps', () => {
   it('are found where a timeline began: what the parent has not archived before the fork', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/5000100' }] }
     const whole = archiveOf([...names(1, 3, 4), ...names(2, 5, 6)], histories)
-    expect(gapsOf(whole)).toEqual([])
-    expect(gapsOf({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000010000000000000004') })).toEqual([
+    expect(findWalGaps(whole)).toEqual([])
+    expect(findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000010000000000000004') })).toEqual([
       { from: '000000010000000000000004', to: '000000010000000000000004', segments: 1 },
     ])
-    expect(gapsOf({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000020000000000000005') })).toEqual([
+    expect(findWalGaps({ ...whole, segments: whole.segments.filter(({ wal }) => wal !== '000000020000000000000005') })).toEqual([
       { from: '000000020000000000000005', to: '000000020000000000000005', segments: 1 },
     ])
   })
 
   it('of the way that two timelines share are told once', () => {
     const histories = { 2: [{ timeline: 1, lsn: '0/9000100' }], 3: [{ timeline: 1, lsn: '0/9000200' }] }
-    expect(gapsOf(archiveOf([...names(1, 3, 5, 6, 7, 8), ...names(2, 9), ...names(3, 9)], histories))).toHaveLength(1)
+    expect(findWalGaps(archiveOf([...names(1, 3, 5, 6, 7, 8), ...names(2, 9), ...names(3, 9)], histories))).toHaveLength(1)
   })
 })
 
@@ -70,7 +70,7 @@ describe('the contents of an archive', () => {
     await pushWal(archive, await under.file('000000010000000000000FFE.00000028.backup', 'START WAL LOCATION'))
     await pushWal(archive, await under.file('some-other.log', 'x'))
     const { archive: name, verifier } = archive
-    const contents = await contentsOf({ archive: name, store, verifier })
+    const contents = await summarizeWalArchive({ archive: name, store, verifier })
     // With segments of 1 MiB there are 4096 of them to an id: FFE, FFF, then 1/0.
     expect(contents).toMatchObject({ segmentBytes: MIB, others: 3, unrecorded: 0 })
     // And the first of the second timeline is missing, which only its history tells.
@@ -87,6 +87,6 @@ describe('the contents of an archive', () => {
   it('are those of the one archive', async () => {
     const store = createMemoryStore()
     await pushWal(under.on(store, 'shop'), await under.file('000000010000000000000001', segmentBytes()))
-    expect(await contentsOf(under.on(store, 'shop2'))).toMatchObject({ timelines: [], gaps: [], others: 0 })
+    expect(await summarizeWalArchive(under.on(store, 'shop2'))).toMatchObject({ timelines: [], gaps: [], others: 0 })
   })
 })

@@ -3,11 +3,11 @@ import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll, type Store } from '../../../src/storage/store.ts'
-import { heldIn } from '../../../src/wal/contents.ts'
-import { copyWal } from '../../../src/wal/copy.ts'
+import { readObject, type Store } from '../../../src/storage/store.ts'
+import { listWalFiles } from '../../../src/wal/contents.ts'
+import { replicateWal } from '../../../src/wal/copy.ts'
 import { fetchWal } from '../../../src/wal/fetch.ts'
-import { parseWalName, recordKeyOf } from '../../../src/wal/names.ts'
+import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { keysIn, stranger } from '../../support/catalog.ts'
@@ -25,14 +25,14 @@ beforeEach(async () => {
   to = createMemoryStore()
   for (const name of NAMES) await pushWal(under.on(from), await under.file(name, `content of ${name}`))
 })
-const copy = (names = NAMES, into: Store = to) => copyWal(under.on(from), into, names, {})
-const held = async () => (await heldIn({ archive: 'shop', store: to })).held.map(({ name }) => name)
+const copy = (names = NAMES, into: Store = to) => replicateWal(under.on(from), into, names, {})
+const held = async () => (await listWalFiles({ archive: 'shop', store: to })).held.map(({ name }) => name)
 
 it('what was named is there byte for byte, and is fetched from there', async () => {
   const copied = await copy(NAMES.slice(1))
   expect(copied).toMatchObject({ segments: 2, bytes: expect.any(Number) })
   expect(await held()).toEqual(['11-20.wal', '21-30.wal'])
-  for (const key of await keysIn(to)) expect((await readAll(to, key)).equals(await readAll(from, key))).toBe(true)
+  for (const key of await keysIn(to)) expect((await readObject(to, key)).equals(await readObject(from, key))).toBe(true)
   const path = join(under.dir, 'fetched')
   await fetchWal(under.on(to), '11-20.wal', path)
   expect(await readFile(path, 'utf8')).toBe('content of 11-20.wal')
@@ -69,7 +69,7 @@ it('killed before any of its writes it leaves nothing that is taken for archived
 
 it('a damaged file and a record of a stranger are not brought, and named; they keep no other from its copy', async () => {
   const [key = ''] = (await keysIn(from)).filter((one) => one.includes('/11-20.wal/') && !one.endsWith('wal.json'))
-  const body = await readAll(from, key)
+  const body = await readObject(from, key)
   body[0] = (body[0] ?? 0) ^ 1
   from.overwrite(key, body)
   await pushWal({ ...under.on(from), signer: stranger }, await under.file('31-40.wal', 'planted')).catch(() => {})
@@ -83,8 +83,8 @@ it('a damaged file and a record of a stranger are not brought, and named; they k
 })
 
 it('another record that stands there is kept', async () => {
-  const key = recordKeyOf('shop', parseWalName('1-10.wal'))
+  const key = walRecordKey('shop', parseWalName('1-10.wal'))
   await to.put(key, Buffer.from('another'), { ifAbsent: true })
   await expect(copy(['1-10.wal'])).rejects.toMatchObject({ code: 'STORE_CONFLICT', object: key })
-  expect(String(await readAll(to, key))).toBe('another')
+  expect(String(await readObject(to, key))).toBe('another')
 })

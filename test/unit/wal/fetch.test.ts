@@ -6,7 +6,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { canonicalBytes } from '../../../src/catalog/canonical.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
-import { readAll } from '../../../src/storage/store.ts'
+import { readObject } from '../../../src/storage/store.ts'
 import { fetchWal } from '../../../src/wal/fetch.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { makeIdentity } from '../../support/age.ts'
@@ -60,7 +60,7 @@ it('an archive that holds nothing at all is trouble: what belongs there may not 
 describe('nothing is written, and an error says why, where', () => {
   it('the object is damaged, cut or gone', async () => {
     const key = await keyOf(NAME, /age$/)
-    const stored = await readAll(store, key)
+    const stored = await readObject(store, key)
     const damaged = Buffer.from(stored)
     damaged[damaged.length >> 1] = (damaged[damaged.length >> 1] ?? 0) ^ 1
     store.overwrite(key, damaged)
@@ -73,7 +73,7 @@ describe('nothing is written, and an error says why, where', () => {
 
   it('the record was altered, or signed by a stranger', async () => {
     const key = await keyOf(NAME, /json$/)
-    const record = JSON.parse(String(await readAll(store, key)))
+    const record = JSON.parse(String(await readObject(store, key)))
     store.overwrite(key, canonicalBytes({ ...record, archivedAt: '2020-01-01T00:00:00Z' }))
     await refused('SIGNATURE_INVALID')
     store.overwrite(key, canonicalBytes(stranger.sign(record)))
@@ -82,9 +82,9 @@ describe('nothing is written, and an error says why, where', () => {
 
   it('the record is that of another name or of another archive', async () => {
     const key = await keyOf(NAME, /json$/)
-    const own = JSON.parse(String(await readAll(store, key)))
+    const own = JSON.parse(String(await readObject(store, key)))
     await pushWal(under.on(store), await under.file(NEXT))
-    store.overwrite(key, await readAll(store, await keyOf(NEXT, /json$/)))
+    store.overwrite(key, await readObject(store, await keyOf(NEXT, /json$/)))
     await refused('INTEGRITY')
     store.overwrite(key, canonicalBytes(signer.sign({ ...own, archive: 'shop2' })))
     await refused('INTEGRITY')
@@ -92,7 +92,7 @@ describe('nothing is written, and an error says why, where', () => {
 
   it('the content is not what was archived, whatever else fits', async () => {
     const key = await keyOf(NAME, /json$/)
-    const own = JSON.parse(String(await readAll(store, key)))
+    const own = JSON.parse(String(await readObject(store, key)))
     store.overwrite(key, canonicalBytes(signer.sign({ ...own, artifact: { ...own.artifact, contentBlake3: '0'.repeat(64) } })))
     await refused('INTEGRITY')
   })

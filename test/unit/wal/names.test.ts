@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
-import { parseKey, ROOT, sourcePrefix } from '../../../src/catalog/keys.ts'
-import { parseWalKey, parseWalName, placeOf, recordKeyOf } from '../../../src/wal/names.ts'
+import { parsePointKey, CATALOG_ROOT, sourcePrefix } from '../../../src/catalog/keys.ts'
+import { parseWalKey, parseWalName, walFilePrefix, walRecordKey } from '../../../src/wal/names.ts'
 
 describe('a name', () => {
   it.each([
@@ -27,21 +27,21 @@ describe('the place of a name', () => {
   it('is found again by its key, the record told from the content', () => {
     for (const text of ['000000010000000000000003', '00000002.history', 'wal.json', 'x.log']) {
       const name = parseWalName(text)
-      expect(parseWalKey('shop', recordKeyOf('shop', name))).toEqual({ name: text, isRecord: true })
-      expect(parseWalKey('shop', `${placeOf('shop', name)}0a1b.zst.age`)).toEqual({ name: text, isRecord: false })
+      expect(parseWalKey('shop', walRecordKey('shop', name))).toEqual({ name: text, isRecord: true })
+      expect(parseWalKey('shop', `${walFilePrefix('shop', name)}0a1b.zst.age`)).toEqual({ name: text, isRecord: false })
     }
   })
 
   it('is apart for every name and every archive', () => {
     const names = ['000000010000000000000003', '000000010000000000000003.partial', '00000001', 'other', 'other.log']
-    const places = ['shop', 'shop2', 'other'].flatMap((archive) => names.map((name) => placeOf(archive, parseWalName(name))))
+    const places = ['shop', 'shop2', 'other'].flatMap((archive) => names.map((name) => walFilePrefix(archive, parseWalName(name))))
     for (const place of places) expect(places.filter((one) => one.startsWith(place))).toEqual([place])
   })
 
   it('is below no source, so that no listing, sweep or retention of recovery points comes across it', () => {
-    const key = recordKeyOf('shop', parseWalName('000000010000000000000003'))
-    expect(key.startsWith(ROOT)).toBe(false)
+    const key = walRecordKey('shop', parseWalName('000000010000000000000003'))
+    expect(key.startsWith(CATALOG_ROOT)).toBe(false)
     expect(key.startsWith(sourcePrefix('shop'))).toBe(false)
-    expect(parseKey(key)).toBeUndefined()
+    expect(parsePointKey(key)).toBeUndefined()
   })
 })

@@ -9,8 +9,8 @@ import { fetchWal } from '../../../src/wal/fetch.ts'
 import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 import { keysIn, stranger } from '../../support/catalog.ts'
-import { heldIn } from '../../../src/wal/contents.ts'
-import { removeWal } from '../../../src/wal/remove.ts'
+import { listWalFiles } from '../../../src/wal/contents.ts'
+import { deleteWalFiles } from '../../../src/wal/remove.ts'
 
 const NAME = '000000010000000000000003'
 const PLACE = `holdfast/wal/v1/shop/00000001/${NAME}/`
@@ -157,7 +157,7 @@ describe('a push that does not get to its end', () => {
     const path = await under.file(NAME)
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'archived' })
     expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'same' })
-    await removeWal(under.on(store), (await heldIn(under.on(store))).held)
+    await deleteWalFiles(under.on(store), (await listWalFiles(under.on(store))).held)
     expect(await keysIn(store)).toEqual([])
   })
 

@@ -1,11 +1,11 @@
 /** Gaps in segments of other engines: told where the names count, and never a "none" where nobody can tell. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { NAMES } from '../../../src/drivers/raft-cluster/config.ts'
-import { readSeries } from '../../../src/wal/series.ts'
+import { DEFAULT_SEGMENT_PATTERN } from '../../../src/drivers/raft-cluster/config.ts'
+import { detectSeries } from '../../../src/wal/series.ts'
 
 const gapsOf = (names: string[], expression?: string) =>
-  readSeries(names, expression).series.map(({ form, counts, gaps }) => [form, counts, gaps])
+  detectSeries(names, expression).series.map(({ form, counts, gaps }) => [form, counts, gaps])
 const numbered = (...numbers: number[]) => numbers.map((n) => `pages-${String(n).padStart(4, '0')}.wal`)
 
 describe('segments that count', () => {
@@ -56,7 +56,7 @@ describe('segments that count', () => {
     const held = fc.uniqueArray(fc.integer({ min: 0, max: 300 }), { minLength: 2 })
     fc.assert(
       fc.property(held, (numbers) => {
-        const { series, unread } = readSeries(numbered(...numbers))
+        const { series, unread } = detectSeries(numbered(...numbers))
         const missing = series.flatMap(({ gaps }) => gaps).reduce((sum, gap) => sum + gap.missing, 0)
         if (series.length > 0) expect(missing).toBe(Math.max(...numbers) - Math.min(...numbers) + 1 - numbers.length)
         expect(unread.length).toBe(series.length > 0 ? 0 : numbers.length)
@@ -67,18 +67,20 @@ describe('segments that count', () => {
 
 describe('the expression of the source', () => {
   it('is taken at its word, where leaders overlap and where nothing follows upon anything', () => {
-    expect(gapsOf(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal'], NAMES)).toEqual([
-      [NAMES, 'entries', [{ from: '10', to: '11', missing: 2 }]],
+    expect(gapsOf(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([
+      [DEFAULT_SEGMENT_PATTERN, 'entries', [{ from: '10', to: '11', missing: 2 }]],
     ])
-    expect(readSeries(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal']).unread).toHaveLength(4)
-    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], NAMES)).toEqual([[NAMES, 'entries', []]])
-    expect(gapsOf(['1-5.wal', '20-25.wal'], NAMES)).toEqual([[NAMES, 'entries', [{ from: '6', to: '19', missing: 14 }]]])
+    expect(detectSeries(['1-5.wal', '3-9.wal', '6-9.wal', '12-14.wal']).unread).toHaveLength(4)
+    expect(gapsOf(['1-9.wal', '2-3.wal', '10-12.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([[DEFAULT_SEGMENT_PATTERN, 'entries', []]])
+    expect(gapsOf(['1-5.wal', '20-25.wal'], DEFAULT_SEGMENT_PATTERN)).toEqual([
+      [DEFAULT_SEGMENT_PATTERN, 'entries', [{ from: '6', to: '19', missing: 14 }]],
+    ])
   })
 
   it('leaves other names to be read as they are', () => {
-    const { series, unread } = readSeries(['1-5.wal', '6-9.wal', 'seg-1', 'seg-2', 'notes'], NAMES)
+    const { series, unread } = detectSeries(['1-5.wal', '6-9.wal', 'seg-1', 'seg-2', 'notes'], DEFAULT_SEGMENT_PATTERN)
     expect(series.map(({ form, files }) => [form, files])).toEqual([
-      [NAMES, 2],
+      [DEFAULT_SEGMENT_PATTERN, 2],
       ['seg-*', 2],
     ])
     expect(unread).toEqual(['notes'])
@@ -97,5 +99,5 @@ it.each([
   ['no numbers at all', ['first.wal', 'second.wal']],
   ['numbers beyond what can be counted exactly', ['9007199254740991.wal', '9007199254740992.wal']],
 ])('names that are %s tell of no gaps, and are said to tell nothing', (_, names) => {
-  expect(readSeries(names)).toEqual({ series: [], unread: names })
+  expect(detectSeries(names)).toEqual({ series: [], unread: names })
 })

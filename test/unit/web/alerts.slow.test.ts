@@ -1,10 +1,10 @@
 import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
 import { parse } from 'yaml'
-import { lookUp } from '../../../scripts/toolbox/find.ts'
+import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { run } from '../../../src/process/run.ts'
 
-const promtool = lookUp('promtool')
+const promtool = lookUpProgram('promtool')
 const read = (name: string) => parse(readFileSync(`docs/prometheus/${name}`, 'utf8'))
 
 it.skipIf(!promtool)('each alert fires when it should and not otherwise (needs promtool, of the package prometheus)', async () => {

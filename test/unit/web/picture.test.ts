@@ -1,12 +1,12 @@
 import { readFileSync } from 'node:fs'
 import { expect, it } from 'vitest'
-import { fingerprint, TAKEN_OF } from '../../../scripts/picture.ts'
+import { fingerprint, FINGERPRINT_FILE } from '../../../scripts/picture.ts'
 
 it('the picture in README.md is of the page as it is now; else: node scripts/picture.ts', () => {
   const { TZ } = process.env
   process.env['TZ'] = 'UTC'
   try {
-    expect(fingerprint()).toBe(readFileSync(TAKEN_OF, 'utf8').trim())
+    expect(fingerprint()).toBe(readFileSync(FINGERPRINT_FILE, 'utf8').trim())
   } finally {
     if (TZ === undefined) delete process.env['TZ']
     else process.env['TZ'] = TZ

@@ -1,15 +1,15 @@
 import { readFileSync } from 'node:fs'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { type Observations, overviewOf } from '../../../src/state/overview.ts'
-import { nothingSeen, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
+import { type Observations, buildSourceFacts } from '../../../src/state/overview.ts'
+import { emptyObservations, openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 
 const NOW = Date.parse('2026-03-10T12:00:00Z')
 const EVIL = '<img src=x onerror=alert(1)>'
 let overview: Observations
 let page: SamplePage
 beforeEach(async () => {
-  const source = overviewOf('orders', { driver: 'postgres-logical', points: [], runs: [], now: NOW })
-  overview = { ...nothingSeen(), at: new Date(NOW).toISOString(), sources: [source], problems: [{ key: 'hot', message: EVIL }] }
+  const source = buildSourceFacts('orders', { driver: 'postgres-logical', points: [], runs: [], now: NOW })
+  overview = { ...emptyObservations(), at: new Date(NOW).toISOString(), sources: [source], problems: [{ key: 'hot', message: EVIL }] }
   page = await openSamplePage(() => overview)
 })
 afterEach(() => page.close())
@@ -82,7 +82,7 @@ it('who watches is told once something has changed, and not at each look', async
     const createdAt = new Date(NOW).toISOString()
     const point = { source: 'orders', id: '20260310_120000_manual', kind: 'manual', driver: 'postgres-logical', createdAt, sizeBytes }
     const rest = { completedAt: createdAt, storedBytes: 1, fileCount: 1, tags: [], parents: [], held: false, good: true }
-    return overviewOf('orders', { driver: point.driver, points: [{ ...point, ...rest, kind: 'manual' }], runs: [], now })
+    return buildSourceFacts('orders', { driver: point.driver, points: [{ ...point, ...rest, kind: 'manual' }], runs: [], now })
   }
   let [looks, sizeBytes] = [0, 100]
   const aging = await openSamplePage(() => {

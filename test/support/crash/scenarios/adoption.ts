@@ -1,7 +1,7 @@
 /** A backup from before Holdfast: one point of it, as old as it is, and nothing beside. */
 import { cp, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { AdoptResult } from '../../../../src/contract/results.ts'
+import type { ImportResult } from '../../../../src/contract/results.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import { common, idsOf, starting, type Subject } from './points.ts'
 import { reportOf } from './restores.ts'
@@ -27,7 +27,7 @@ export const adoption = (subject: Subject, manager: Manager): Scenario => ({
       start: starting(lane, 'adopt', { source, from: [folder], requestedBy: 'crash' }),
       async compare(crashed) {
         const fresh = (await idsOf(subject)).filter((id) => !before.has(id))
-        const told = reportOf<AdoptResult>(crashed)?.adopted.map(({ id }) => id) ?? []
+        const told = reportOf<ImportResult>(crashed)?.adopted.map(({ id }) => id) ?? []
         const count =
           fresh.length === 1 && fresh.join() === told.join() ? [] : [`new points: ${fresh.join(', ') || 'none'}; the run says ${told}`]
         const catalog = await lane.services.catalog('hot')

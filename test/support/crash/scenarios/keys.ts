@@ -1,9 +1,9 @@
 /** Keys: every point opens for a person who was none of its readers, by one note each; and a look that changes nothing. */
 import { readFile } from 'node:fs/promises'
-import { ownEncrypted } from '../../../../src/catalog/rotated.ts'
+import { listOwnEncryptedArtifacts } from '../../../../src/catalog/rotated.ts'
 import type { KeyCheck, RotationReport } from '../../../../src/contract/results.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
-import { openArtifact } from '../../../../src/pipeline/open-artifact.ts'
+import { checkDecryptable } from '../../../../src/pipeline/open-artifact.ts'
 import { type Identity, makeIdentity } from '../../age.ts'
 import { freshId, type Scenario } from '../scenario.ts'
 import { common, idsOf, starting, type Subject, takePoint } from './points.ts'
@@ -45,8 +45,8 @@ async function closedFor({ lane: { services }, source }: Subject, id: string, { 
   const notes = (await catalog.keysOf(source, id)).filter(({ recipients }) => recipients.includes(recipient))
   const counted = notes.length === 1 ? [] : [`${id} has ${notes.length} notes for the new recipient`]
   const { manifest } = await catalog.readManifest(source, id)
-  const opened = ownEncrypted(manifest).map((artifact) =>
-    openArtifact(artifact, { store, identityFile: file, headersOf: catalog.headers() }).then(
+  const opened = listOwnEncryptedArtifacts(manifest).map((artifact) =>
+    checkDecryptable(artifact, { store, identityFile: file, headersOf: catalog.headers() }).then(
       () => [],
       (error: unknown) => [`${artifact.key} does not open: ${messageOf(error)}`],
     ),

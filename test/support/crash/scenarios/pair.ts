@@ -1,9 +1,9 @@
 /** The lane of the pair: switched over on purpose and after a fence, and brought home. */
 import { rm } from 'node:fs/promises'
-import type { Ended } from '../../../../src/contract/messages.ts'
+import type { RunCompletion } from '../../../../src/contract/messages.ts'
 import type { FailbackReport, FailoverReport, StandbyReport } from '../../../../src/contract/failover.ts'
 import type { Config } from '../../../../src/config/schema.ts'
-import { causesOf } from '../../../../scripts/causes.ts'
+import { formatErrorChain } from '../../../../scripts/causes.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import { readEpoch } from '../../../../src/failover/database/epoch.ts'
 import { freshId, type Prepared, type Scenario } from '../scenario.ts'
@@ -126,7 +126,7 @@ const rebuildStandby = (place: Place): Scenario => ({
       start: starting(lane, 'rebuildStandby', { group: GROUP, requestedBy: why.requestedBy }),
       async compare({ outcome }) {
         if ('error' in outcome) return []
-        const { outcome: end } = outcome.value as StandbyReport & Ended
+        const { outcome: end } = outcome.value as StandbyReport & RunCompletion
         const epoch = { [now]: own, [other(place, now)]: before + 1 }
         const told = end === 'success' ? [] : [`the outcome is ${end}`]
         return [...told, ...(await pairProblems(stage.stack, { primary: now, other: 'streaming', epoch, folders, row }))]
@@ -162,7 +162,7 @@ const restoreLive = (place: Place): Scenario => ({
       start: starting(lane, 'restore', input),
       async compare({ outcome }) {
         if ('error' in outcome) return []
-        const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & Ended
+        const { outcome: end, warnings = [], keptAs } = outcome.value as RestoreReport & RunCompletion
         const told = end === 'success' ? [] : [`the outcome is ${end}: ${warnings.join('; ')}`]
         if (keptAs !== undefined) await rm(keptAs, { recursive: true })
         const left = keptAs === undefined ? ['what was replaced is not kept'] : []
@@ -189,7 +189,7 @@ async function switching(
     async compare({ outcome }) {
       const to = sitesOf(stack).find(({ name }) => name !== from)?.name ?? ''
       if ('error' in outcome) return [`after the failure ${(await primariesOf(stack)).join(' and ') || 'nobody'} takes writes`]
-      const report = outcome.value as (FailoverReport | FailbackReport) & Ended
+      const report = outcome.value as (FailoverReport | FailbackReport) & RunCompletion
       const epoch = 'switch' in report ? report.switch.epoch : report.epoch
       const told = [
         ...(report.outcome === 'success' ? [] : [`the outcome is ${report.outcome}: ${report.guaranteesLost.join('; ')}`]),
@@ -224,6 +224,6 @@ async function healthy(place: Place): Promise<string> {
 
 async function calm({ lane }: Place, type: string, input: object): Promise<Crashed> {
   const ran = await lane.calm('source' in input ? starting(lane, type, input) : switchOver(lane, type, input))
-  if ('error' in ran.outcome) throw new Error(`the pair could not be prepared: ${type} failed: ${causesOf(ran.outcome.error)}`)
+  if ('error' in ran.outcome) throw new Error(`the pair could not be prepared: ${type} failed: ${formatErrorChain(ran.outcome.error)}`)
   return ran
 }

@@ -2,7 +2,7 @@
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { SampleSource } from '../../../../scripts/sources/sample.ts'
-import type { RestoreChoice } from '../../../../src/contract/inputs.ts'
+import type { RestoreInputOptions } from '../../../../src/contract/inputs.ts'
 import type { RestoreReport } from '../../../../src/contract/results.ts'
 import type { Scenario } from '../scenario.ts'
 import type { CrashStage } from '../stage.ts'
@@ -36,7 +36,7 @@ export async function openSampleLane(stage: CrashStage, name: string): Promise<S
 }
 
 /** What a live restore has to be told where it goes over what was changed, and not over what was lost. */
-const OVER: Readonly<Record<string, Pick<RestoreChoice, 'mode'>>> = { temporal: { mode: 'replace' } }
+const OVER: Readonly<Record<string, Pick<RestoreInputOptions, 'mode'>>> = { temporal: { mode: 'replace' } }
 
 /** What was changed after the point is gone again, and a safety backup has it. */
 function restoreLive(subject: Subject, sample: SampleSource): Scenario {

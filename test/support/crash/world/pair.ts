@@ -4,10 +4,10 @@ import type { PairSite } from '../../../../scripts/toolbox/pair.ts'
 import { RECORD } from '../../../../scripts/quickstart/names.ts'
 import type { Stack } from '../../../../scripts/quickstart/stack.ts'
 import { processesIn } from '../../../../src/process/in-folder.ts'
-import { isPinned } from '../../../../src/failover/database/control-data.ts'
+import { isStartBlocked } from '../../../../src/failover/database/control-data.ts'
 import { readEpoch } from '../../../../src/failover/database/epoch.ts'
-import { intentsOf } from '../../../../src/failover/database/promote.ts'
-import { currentAddress } from '../../../../src/failover/route.ts'
+import { listPromotionIntents } from '../../../../src/failover/database/promote.ts'
+import { resolveCurrentAddress } from '../../../../src/failover/route.ts'
 import { until } from '../../../../src/process/wait.ts'
 import { siteOf } from '../../sites.ts'
 import { serverProblems } from './source.ts'
@@ -48,7 +48,7 @@ export async function pairProblems(stack: Stack, wanted: Wanted): Promise<string
   const [primary, other] = sitesOf(stack).sort(({ name }) => (name === wanted.primary ? -1 : 1)) as [PairSite, PairSite]
   const primaries = await primariesOf(stack)
   if (primaries.join() !== wanted.primary) return [`${primaries.join(' and ') || 'nobody'} takes writes instead of ${wanted.primary}`]
-  const address = await currentAddress(RECORD, stack.dns.server)
+  const address = await resolveCurrentAddress(RECORD, stack.dns.server)
   const rows = await primary.query(`select count(*)::int as found from kept where note = '${wanted.row}'`)
   const folders = await foldersOf(stack)
   return [
@@ -76,7 +76,7 @@ const epochOf = (epoch: Wanted['epoch'], site: string): number | undefined => (t
 async function intentProblems(stack: Stack, { primary, epoch }: Wanted): Promise<string[]> {
   const found = sitesOf(stack).map(async (site) => {
     const own = site.name === primary ? `promote-${epochOf(epoch, primary)}.json` : ''
-    return (await intentsOf(siteOf(stack.pair, site))).filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
+    return (await listPromotionIntents(siteOf(stack.pair, site))).filter((name) => name !== own).map((name) => `${name} on ${site.name}`)
   })
   return (await Promise.all(found)).flat()
 }
@@ -96,7 +96,7 @@ async function fencedProblems(stack: Stack, site: PairSite): Promise<string[]> {
   return [
     ...(started.exitCode === 0 ? [`the fenced ${site.name} could be started`] : []),
     ...running.map(({ pid, name }) => `process ${pid} ${name} on the fenced ${site.name}`),
-    ...((await isPinned(siteOf(stack.pair, site))) ? [] : [`${site.name} is not pinned`]),
+    ...((await isStartBlocked(siteOf(stack.pair, site))) ? [] : [`${site.name} is not pinned`]),
   ]
 }
 

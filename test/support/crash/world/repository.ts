@@ -1,8 +1,15 @@
 /** A source's part of the repository, looked at object by object: what is listed is whole, and nothing else is there. */
-import { holdsPrefix, manifestKey, parseKey, proofsPrefix, rotationsPrefix, sourcePrefix } from '../../../../src/catalog/keys.ts'
+import {
+  holdsPrefix,
+  manifestKey,
+  parsePointKey,
+  verificationsPrefix,
+  rotationsPrefix,
+  sourcePrefix,
+} from '../../../../src/catalog/keys.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
 import type { Manifest, PointSummary } from '../../../../src/core/records.ts'
-import { readBack } from '../../../../src/pipeline/read-back.ts'
+import { readAndDiscardArtifact } from '../../../../src/pipeline/read-back.ts'
 import type { Store } from '../../../../src/storage/store.ts'
 import type { Lane } from '../stage.ts'
 
@@ -25,7 +32,7 @@ export async function repositoryProblems(
   const manifests = new Map<string, Manifest>()
   for (const { id } of survey.points) manifests.set(id, (await catalog.readManifest(source, id)).manifest)
   for await (const { key } of store.list(sourcePrefix(source))) {
-    const id = parseKey(key)?.id
+    const id = parsePointKey(key)?.id
     if (id !== undefined && !belongs(key, source, id, manifests.get(id))) problems.push(`object ${key} belongs to no point`)
   }
   for (const id of fresh) problems.push(...(await unreadable(lane, store, `${source} ${id}`, manifests.get(id))))
@@ -35,14 +42,14 @@ export async function repositoryProblems(
 function belongs(key: string, source: string, id: string, manifest: Manifest | undefined): boolean {
   if (!manifest) return false
   if (key === manifestKey(source, id) || manifest.artifacts.some((artifact) => artifact.key === key)) return true
-  return [proofsPrefix, holdsPrefix, rotationsPrefix].some((prefix) => key.startsWith(prefix(source, id)))
+  return [verificationsPrefix, holdsPrefix, rotationsPrefix].some((prefix) => key.startsWith(prefix(source, id)))
 }
 
 async function unreadable({ config }: Lane, store: Store, point: string, manifest: Manifest | undefined): Promise<string[]> {
   if (!manifest) return [`${point} is not listed`]
   const problems: string[] = []
   for (const artifact of manifest.artifacts) {
-    await readBack(store, artifact, { identityFile: config.encryption.identityFile }).catch((error: unknown) => {
+    await readAndDiscardArtifact(store, artifact, { identityFile: config.encryption.identityFile }).catch((error: unknown) => {
       problems.push(`${artifact.key} cannot be read: ${messageOf(error)}`)
     })
   }
