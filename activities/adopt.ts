@@ -2,8 +2,7 @@
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { BackupImporter, ImportableBackup, ImportScanResult } from '../src/drivers/driver.ts'
-import { checkQuota } from './backup.ts'
-import { createCapture, type BackupRef } from './capture.ts'
+import { type BackupRef, checkQuota, createCapture } from './backup.ts'
 import { withProgress } from './context.ts'
 import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
 

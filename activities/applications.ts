@@ -1,8 +1,7 @@
 /** Activities that stop and start the dependent applications of a source and rebuild its projections. */
 import { getConfigEntry } from '../src/config/named.ts'
 import type { Config } from '../src/config/schema.ts'
-import { type Application, type ApplicationState, openApplication } from '../src/applications/application.ts'
-import { rebuildProjection } from '../src/applications/projection.ts'
+import { type Application, type ApplicationState, openApplication, rebuildProjection } from '../src/applications/application.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
 import { withProgress } from './context.ts'
 import { type Services, getSourceConfig } from './services.ts'

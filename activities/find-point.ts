@@ -1,14 +1,13 @@
 /** Resolves `latest`, `random` or an id to a recovery point and the repository to read it from. */
 import type { CatalogProblem } from '../src/catalog/generations.ts'
 import { parsePointKey } from '../src/catalog/keys.ts'
-import { listSourceRepositories } from '../src/config/copies.ts'
+import { listSourceRepositories } from '../src/config/named.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import { type PointSelection, newestFirst, findNewestPoint, listPointWarnings } from '../src/core/points.ts'
 import type { PointSummary } from '../src/core/records.ts'
 import { chooseForRestore } from '../src/core/shrink.ts'
-import { findArchiveClass } from '../src/core/transitions.ts'
-import { type PointOrigin, searchRepositories } from './in-places.ts'
-import { withRepositoryTimeout } from './in-time.ts'
+import { findArchiveClass } from '../src/core/storage-classes.ts'
+import { type PointOrigin, searchRepositories, withRepositoryTimeout } from './in-places.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
 /** The selected recovery point, warnings about it, and its repository. */

@@ -1,11 +1,10 @@
 /** Searches the repositories of a source in order: its own repository first, then the replica repositories. */
 import type { CatalogProblem } from '../src/catalog/generations.ts'
-import { selectRepositories } from '../src/config/copies.ts'
+import { selectRepositories } from '../src/config/named.ts'
+import { tryRepositories, type RepositoryFailure } from '../src/core/copies.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import { tryRepositories, type RepositoryFailure } from '../src/core/places.ts'
 import type { PointSummary } from '../src/core/records.ts'
-import { findArchiveClass } from '../src/core/transitions.ts'
-import { withRepositoryTimeout } from './in-time.ts'
+import { findArchiveClass } from '../src/core/storage-classes.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
 /** Where a recovery point was found. */
@@ -82,4 +81,32 @@ function combineFailures([first, ...others]: readonly RepositoryFailure[]): unkn
     retryable,
     cause: first.error,
   })
+}
+
+/** Timeout after which a read falls back to a replica repository. A failed store may accept a request and never respond. */
+const REPOSITORY_TIMEOUT_MS = 45_000
+
+/**
+ * Waits up to 45 seconds for a request to a repository. The request itself is not cancelled.
+ *
+ * @throws STORE_UNREACHABLE on timeout.
+ */
+export async function withRepositoryTimeout<T>(request: Promise<T>, repository: string): Promise<T> {
+  let timer: NodeJS.Timeout | undefined
+  const timeout = new Promise<never>((_, reject) => {
+    const timeoutError = new HoldfastError(
+      'STORE_UNREACHABLE',
+      `the repository ${repository} did not answer within ${REPOSITORY_TIMEOUT_MS / 1000} s`,
+      {
+        object: repository,
+      },
+    )
+    timer = setTimeout(() => reject(timeoutError), REPOSITORY_TIMEOUT_MS)
+  })
+  try {
+    return await Promise.race([request, timeout])
+  } finally {
+    clearTimeout(timer)
+    request.catch(() => {})
+  }
 }

@@ -10,7 +10,7 @@ import { NORMAL_PRIORITY, type SemaphoreTaskOptions, type Semaphore } from '../s
 import type { ImportActivities } from './adopt.ts'
 import type { BackupActivities } from './backup.ts'
 import type { ReplicationActivities } from './copies.ts'
-import { reportProgress } from './heartbeat.ts'
+import { reportProgress } from './context.ts'
 import type { KeyActivities } from './keys.ts'
 import type { VerifyActivities } from './proof.ts'
 import type { PitrActivities } from './recover.ts'

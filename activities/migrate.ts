@@ -1,10 +1,10 @@
 /** Activities that run and check a configured schema migration, and prepare its rollback. */
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Command } from '../src/process/command.ts'
-import { markerEnv, stopMarked } from '../src/process/marked.ts'
+import { markerEnv, stopMarked } from '../src/process/in-folder.ts'
 import { run } from '../src/process/run.ts'
 import { type AttemptContext, withProgress } from './context.ts'
-import { refuseSelfRestore } from './own-database.ts'
+import { refuseSelfRestore } from './restore.ts'
 import { type Services, getSourceConfig } from './services.ts'
 
 export interface MigrationRequest {

@@ -1,16 +1,17 @@
 /** Moves the data of old recovery points to another storage class. Manifests and other metadata are not moved. */
+import type { Catalog } from '../src/catalog/catalog.ts'
 import { mapConcurrently } from '../src/catalog/concurrent.ts'
 import { dataPrefix } from '../src/catalog/keys.ts'
+import { listOwnEncryptedArtifacts } from '../src/catalog/notes.ts'
 import type { Config } from '../src/config/schema.ts'
 import type { TransitionSummary } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
-import type { Artifact } from '../src/core/records.ts'
-import { isArchiveClass } from '../src/core/storage-classes.ts'
-import type { Transition, TransitionPlan } from '../src/core/transitions.ts'
+import type { Artifact, Manifest } from '../src/core/records.ts'
+import { isArchiveClass, type Transition, type TransitionPlan } from '../src/core/storage-classes.ts'
+import { readAgeHeader } from '../src/pipeline/age-header.ts'
 import { requireStoredObject } from '../src/pipeline/download.ts'
-import type { ObjectInfo, Store } from '../src/storage/store.ts'
+import type { ObjectInfo, Store, StoreReader } from '../src/storage/store.ts'
 import { withProgress } from './context.ts'
-import { saveEncryptionHeaders } from './keep-headers.ts'
 import { openSourceRepository, type Services } from './services.ts'
 
 interface MovePointsInput {
@@ -86,4 +87,27 @@ async function listMovableObjects(storageClass: string, store: Store, prefix: st
   for await (const info of store.list(prefix))
     if (!isArchiveClass(info.storageClass) || info.storageClass === storageClass) found.push(info)
   return found
+}
+
+interface HeaderBackupContext {
+  store: StoreReader
+  catalog: Pick<Catalog, 'keysOf' | 'addKeys'>
+  run: { workflowId: string; runId: string }
+}
+
+/**
+ * Saves the encryption headers of a recovery point in a readable storage class before it is archived, so that a key rotation needs no
+ * retrieval. Does nothing if a key note exists already. Unreadable headers do not prevent the move.
+ */
+async function saveEncryptionHeaders({ store, catalog, run }: HeaderBackupContext, manifest: Manifest): Promise<void> {
+  const { source, id, encryption } = manifest
+  const own = listOwnEncryptedArtifacts(manifest)
+  if (own.length === 0 || (await catalog.keysOf(source, id)).length > 0) return
+  try {
+    const headers = await mapConcurrently(own, async ({ key }) => ({ key, header: (await readAgeHeader(store, key)).toString() }))
+    const note = { format: 'holdfast/v1', type: 'keys', source, id, at: new Date().toISOString(), headers } as const
+    await catalog.addKeys({ ...note, recipients: encryption.recipients, ...run })
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || !['INTEGRITY', 'NOT_FOUND', 'POINT_ARCHIVED'].includes(error.code)) throw error
+  }
 }

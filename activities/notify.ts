@@ -8,9 +8,8 @@ import { planNotifications } from '../src/notify/look.ts'
 import { sendPing, send } from '../src/notify/send.ts'
 import { failureOf } from '../src/runs/failure.ts'
 import { createOverviewCollector } from '../src/state/collect.ts'
-import { failedRuns } from '../src/state/failed-runs.ts'
+import { failedRuns, type Overview, type RunListing } from '../src/state/overview.ts'
 import { SWITCH_WORKFLOWS } from '../src/state/groups.ts'
-import type { Overview, RunListing } from '../src/state/overview.ts'
 import type { Services } from './services.ts'
 
 /** The activities of the notification workflow. */

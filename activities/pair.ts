@@ -4,14 +4,13 @@ import type { FenceSummary, FirstWriteSummary, TrafficSummary } from '../src/con
 import { HoldfastError } from '../src/core/errors.ts'
 import { runServiceChecks } from '../src/failover/checks/index.ts'
 import { writeCanaryAsClient } from '../src/failover/database/canary.ts'
-import { siteConnectionString, type Site } from '../src/failover/database/site.ts'
-import { isListening } from '../src/failover/database/witnesses.ts'
+import { type Site, siteConnectionString } from '../src/failover/database/site.ts'
+import { findSignsOfLife, isListening } from '../src/failover/database/witnesses.ts'
 import { fenceByCommand, releaseCommandFence } from '../src/failover/fences/command.ts'
 import { createDnsProvider, type DnsRecordState } from '../src/failover/traffic/index.ts'
 import { withProgress } from './context.ts'
 import { createPlanActivities } from './plan.ts'
 import type { Services } from './services.ts'
-import { createLivenessActivities } from './signs-of-life.ts'
 import { getFailoverGroup, resolveGroupAndSite, resolveSite } from './sites.ts'
 
 /** Creates the failover activities that run on the control queue, including planning. */
@@ -136,3 +135,40 @@ function findFenceCommand(config: Services['config'], group: string, site: strin
 
 /** The failover activities that run on the control queue. */
 export type FailoverActivities = ReturnType<typeof createFailoverActivities>
+
+interface LivenessProbeInput {
+  group: string
+  /** The site that is believed to be down. */
+  site: string
+  standby: string
+  brief?: boolean
+}
+
+/**
+ * Creates the activity that probes a fenced site for signs of life. Both the standby's host and the control worker serve it, to probe from
+ * two networks.
+ */
+export function createLivenessActivities({ config }: Pick<Services, 'config'>) {
+  return {
+    async signsOfLife({ group, site, standby, brief = false }: LivenessProbeInput): Promise<{ signs: string[] }> {
+      return withProgress(async ({ signal }) => {
+        const old = await resolveGroupAndSite(config, { group, site }, signal)
+        return { signs: await findSignsOfLife(old.site, await resolveSite(old.group, standby, signal), { brief }) }
+      })
+    },
+  }
+}
+
+/**
+ * Confirms that the old primary shows no sign of life.
+ *
+ * @throws FENCE_UNPROVEN if it still runs.
+ */
+export async function requireSiteDown(old: Site, standby: Site): Promise<void> {
+  const signs = await findSignsOfLife(old, standby)
+  if (signs.length === 0) return
+  throw new HoldfastError('FENCE_UNPROVEN', `Cannot promote ${standby.name}: ${old.name} still runs: ${signs.join('; ')}`, {
+    object: old.name,
+    next: `stop ${old.name} or power off its host, then run: holdfast retry-step <run> <step> --reason <text>`,
+  })
+}

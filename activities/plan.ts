@@ -2,20 +2,17 @@
 import { blake3 } from '@napi-rs/blake-hash'
 import type { FailoverGroupConfig, TrafficConfig } from '../src/config/schema.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../src/contract/failover.ts'
-import { parseSizeBytes, parseDurationSeconds } from '../src/core/duration.ts'
+import { formatDuration, parseDurationSeconds, parseSizeBytes } from '../src/core/duration.ts'
 import { messageOf } from '../src/core/errors.ts'
-import { formatDuration } from '../src/core/readable.ts'
 import { type ReplicationLag, measureLag } from '../src/failover/database/replication.ts'
 import { checkServerHealth } from '../src/failover/database/server-findings.ts'
 import type { Site } from '../src/failover/database/site.ts'
-import { checkMissingSlots } from '../src/failover/left-slots.ts'
+import { checkMissingSlots, decideFailover, type FailoverDecision } from '../src/failover/judge.ts'
 import { isListening } from '../src/failover/database/witnesses.ts'
 import { createDnsProvider, type DnsRecordState } from '../src/failover/traffic/index.ts'
-import { type FailoverDecision, decideFailover } from '../src/failover/judge.ts'
-import { createWalCommands } from './archive.ts'
+import { createWalCommands, getFailoverGroup, resolveSite } from './sites.ts'
 import { withProgress } from './context.ts'
 import type { Services } from './services.ts'
-import { getFailoverGroup, resolveSite } from './sites.ts'
 
 /** The state of each site, by site name. */
 export type FactsBySite = Record<string, SiteFacts>

@@ -1,7 +1,7 @@
 /** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
 import { parsePointKey } from '../src/catalog/keys.ts'
-import { readStagedBackup, type StagedBackup } from '../src/catalog/staged.ts'
-import { listRecipients } from '../src/config/recipients.ts'
+import { readStagedBackup, type StagedBackup } from '../src/catalog/reserve.ts'
+import { listRecipients } from '../src/config/key-files.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { PointKind } from '../src/core/ids.ts'
 import type { Artifact, Manifest, PointSummary, Shrink } from '../src/core/records.ts'

@@ -1,5 +1,5 @@
 /** Activities that turn a fenced site into a standby. Writes that exist only on that site are exported before its data changes. */
-import { listRecipients } from '../src/config/recipients.ts'
+import { listRecipients } from '../src/config/key-files.ts'
 import type { Config, FailoverGroupConfig } from '../src/config/schema.ts'
 import type { LostWrites } from '../src/contract/failover.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
@@ -12,17 +12,21 @@ import { exists, removeOldDataIfExported, findUnexportedCopy } from '../src/fail
 import { exportLostWrites, type LostWritesReport } from '../src/failover/database/lost-writes.ts'
 import { getRebuildPaths } from '../src/failover/database/rebuild-folders.ts'
 import { reclone } from '../src/failover/database/reclone.ts'
-import { rejoinAsStandby } from '../src/failover/database/rejoin.ts'
+import {
+  awaitStreaming,
+  classifySiteData,
+  createDataDirectory,
+  hasCluster,
+  rejoinAsStandby,
+  type SiteDataKind,
+} from '../src/failover/database/standby.ts'
 import { rewind } from '../src/failover/database/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../src/failover/database/site.ts'
-import { ensureSlot } from '../src/failover/database/slots.ts'
-import { type SiteDataKind, classifySiteData, hasCluster, createDataDirectory } from '../src/failover/database/standby.ts'
-import { awaitStreaming } from '../src/failover/database/streaming.ts'
+import { ensureSlot } from '../src/failover/database/replication.ts'
 import { createArtifactSink } from '../src/pipeline/capture.ts'
-import { createWalCommands, type SiteWalCommands } from './archive.ts'
+import { createWalCommands, getStopTimeoutMs, resolveGroupAndSite, resolveSite, type SiteRef, type SiteWalCommands } from './sites.ts'
 import { type AttemptContext, withProgress } from './context.ts'
 import { type Services, getSourceConfig } from './services.ts'
-import { type SiteRef, resolveGroupAndSite, resolveSite, getStopTimeoutMs } from './sites.ts'
 
 interface RebuildSiteInput extends SiteRef {
   primary: string

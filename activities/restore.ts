@@ -1,19 +1,18 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
-import { withOmissions } from '../src/drivers/common/confirm.ts'
-import { isPostgres, type SourceConfig } from '../src/config/schema.ts'
+import { type Config, isPostgres, type SourceConfig } from '../src/config/schema.ts'
 import type { RestoreReport } from '../src/contract/results.ts'
 import { HoldfastError } from '../src/core/errors.ts'
 import type { Manifest } from '../src/core/records.ts'
+import { withOmissions } from '../src/drivers/common/confirm.ts'
 import type { ArtifactSource, DriverRestoreOptions, SourceDriver, InPlaceCommitResult } from '../src/drivers/driver.ts'
 import { createArtifactSource } from '../src/pipeline/read.ts'
 import { type SourceDependents, listSourceDependents } from './applications.ts'
 import { getActivityHost, type AttemptContext, withProgress } from './context.ts'
 import { prepareCopyBack } from './copy-back.ts'
-import { trySwitchWal } from './find-base.ts'
 import { instanceDir, withAttemptInstance } from './instances.ts'
-import { refuseSelfRestore } from './own-database.ts'
 import { markPointIfDamaged } from './record-proof.ts'
-import { openSourceRepository, type Services, getSourceConfig } from './services.ts'
+import { trySwitchWal } from './recover.ts'
+import { getSourceConfig, openSourceRepository, type Services } from './services.ts'
 
 interface RestorePointRef {
   source: string
@@ -210,3 +209,22 @@ function refuseUnsupportedOptions(
 }
 /** The activities of the restore workflow. */
 export type RestoreActivities = ReturnType<typeof createRestoreActivities>
+
+/**
+ * Refuses to restore in place the database of the Temporal server that runs Holdfast (`temporalPersistence`). That would roll back the
+ * running workflow and all other recent workflow state. This also applies to the rollback of a failed migration.
+ *
+ * @throws SOURCE_UNFIT for such a source.
+ */
+export function refuseSelfRestore(config: Config, name: string): void {
+  const source = getSourceConfig(config, name)
+  if (!('temporalPersistence' in source) || !source.temporalPersistence) return
+  throw new HoldfastError(
+    'SOURCE_UNFIT',
+    `Cannot restore ${name} in place: it is the database of the Temporal server that runs this restore (temporalPersistence)`,
+    {
+      object: name,
+      next: `stop that Temporal server, then restore without it: holdfast restore ${name} --offline`,
+    },
+  )
+}

@@ -1,22 +1,27 @@
 /** Activities that plan retention, delete recovery points and host snapshots, and manage holds. */
-import { hasManualHold } from '../src/catalog/summary.ts'
-import { listReplicatedArchives, listArchiveRetention } from '../src/config/logs.ts'
+import type { Catalog } from '../src/catalog/catalog.ts'
+import { hasManualHold } from '../src/catalog/survey.ts'
+import { listReplicatedArchives, listArchiveRetention } from '../src/config/named.ts'
 import { resolveRetentionRules } from '../src/config/retention-rules.ts'
 import type { Config, SourceConfig } from '../src/config/schema.ts'
-import type { RetentionReport } from '../src/contract/results.ts'
-import { findUnclearedFailures } from '../src/core/proofs.ts'
+import type { RetentionReport, SnapshotExpiry } from '../src/contract/results.ts'
+import { HoldfastError } from '../src/core/errors.ts'
+import { findNewestPoint, findUnclearedFailures, isFutureDated } from '../src/core/points.ts'
 import type { Hold, PointSummary } from '../src/core/records.ts'
 import { planRetention } from '../src/core/retention.ts'
-import { HoldfastError } from '../src/core/errors.ts'
-import { acceptShrinkCommand, findShrinkHold, findUnacceptedShrink, parseShrinkThreshold } from '../src/core/shrink.ts'
-import { planTransitions } from '../src/core/transitions.ts'
-import { acceptShrink } from './accept-shrink.ts'
-import { createArchivePruneActivities, readPointInventory, getPitrWindow } from './archive-expiry.ts'
+import {
+  acceptShrinkCommand,
+  describeShrink,
+  findSecondShrink,
+  findShrinkHold,
+  findUnacceptedShrink,
+  parseShrinkThreshold,
+} from '../src/core/shrink.ts'
+import { planTransitions } from '../src/core/storage-classes.ts'
+import { createArchivePruneActivities, createWalPruneActivities, getPitrWindow, readPointInventory } from './archive-expiry.ts'
 import { withProgress } from './context.ts'
-import { createSnapshotPruneActivities } from './host-snapshots.ts'
-import { createWalPruneActivities } from './log-expiry.ts'
 import { createStorageClassActivities, getTransitions } from './moves.ts'
-import { type RepositoryDriver, resolveRepositoryName, type Services, getSourceConfig } from './services.ts'
+import { getSourceConfig, openSourceRepository, type RepositoryDriver, resolveRepositoryName, type Services } from './services.ts'
 
 type HoldRequest = Pick<Hold, 'source' | 'id' | 'held' | 'actor' | 'reason' | 'at'> & { repository?: string; acceptShrink?: boolean }
 
@@ -215,3 +220,61 @@ function getReplicaSettings(config: Config, source: SourceConfig, repository: st
 
 /** The activities for retention, deletion and holds. */
 export type RetentionActivities = ReturnType<typeof createRetentionActivities>
+
+/**
+ * Accepts the shrink (a sudden drop in the size of a source) that put the recovery point `id` on hold. Idempotent for the same `at`.
+ *
+ * The record is stored with the newest recovery point, which retention keeps until the next manifest repeats the acceptance.
+ *
+ * @param threshold - The source's `shrinkThreshold` as a fraction, or undefined if it is off.
+ * @throws NOT_FOUND if no unaccepted shrink holds that recovery point.
+ * @throws CONFIRM_MISMATCH if the source has shrunk again, and `id` is not the recovery point before that second loss.
+ */
+async function acceptShrink(
+  catalog: Catalog,
+  request: Pick<Hold, 'source' | 'id' | 'actor' | 'reason' | 'at'>,
+  threshold: number | undefined,
+): Promise<void> {
+  const { source, id, at } = request
+  const all = await catalog.listPoints(source)
+  // An acceptance that is dated in the future would cover every loss until then.
+  const points = all.filter((point) => !isFutureDated(point, Date.parse(at)))
+  const shrink = findUnacceptedShrink(all)
+  const newest = findNewestPoint(points)
+  const second = threshold === undefined ? undefined : findSecondShrink(points, threshold)
+  if (newest && [shrink?.heldId, findShrinkHold(all)?.id, second?.heldId].includes(id)) {
+    if (second && second.heldId !== id)
+      throw new HoldfastError(
+        'CONFIRM_MISMATCH',
+        `Cannot accept the shrink of ${source}: there was a second loss. ${describeShrink(second)}`,
+        {
+          object: id,
+          next: `if it was an accident: holdfast restore ${source} ${second.heldId}. To accept both: ${acceptShrinkCommand(source, second)}`,
+        },
+      )
+    await catalog.addHold({ format: 'holdfast/v1', type: 'hold', ...request, id: newest.id, held: false, acceptsShrink: id })
+    return
+  }
+  for (const point of points.filter(({ shrinkAcceptedUpTo, createdAt }) => shrinkAcceptedUpTo === createdAt))
+    if ((await catalog.holdsOf(source, point.id)).some((hold) => hold.acceptsShrink === id && hold.at === at)) return
+  throw new HoldfastError('NOT_FOUND', `Cannot accept a shrink of ${source}: no unaccepted shrink holds ${id}`, {
+    object: id,
+    next: shrink ? acceptShrinkCommand(source, shrink) : 'holdfast status',
+  })
+}
+
+/** Creates the activity that prunes the snapshots that an engine keeps on the source's hosts. */
+function createSnapshotPruneActivities(services: Services) {
+  return {
+    /** Deletes snapshots older than the duration `keep`, but only if a verified recovery point contains them. */
+    async expireSnapshots({ source, keep, dryRun }: { source: string; keep: string; dryRun: boolean }): Promise<SnapshotExpiry> {
+      return withProgress(async (context) => {
+        const { catalog } = await openSourceRepository(services, source)
+        const points = (await catalog.listPoints(source)).filter(({ good }) => good)
+        const good = await Promise.all(points.map(async ({ id }) => (await catalog.readManifest(source, id)).manifest))
+        const driver = await services.driver(source)
+        return (await driver.expireSnapshots?.(context, { keep, good, dryRun })) ?? { removed: 0, unproved: 0 }
+      })
+    },
+  }
+}

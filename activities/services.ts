@@ -1,11 +1,10 @@
 /** Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement it. */
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../src/catalog/catalog.ts'
-import { selectRepositories } from '../src/config/copies.ts'
+import { getSourceConfig, selectRepositories } from '../src/config/named.ts'
 import type { Config, SourceConfig } from '../src/config/schema.ts'
-import { getSourceConfig } from '../src/config/named.ts'
 import type { SourceDriver } from '../src/drivers/driver.ts'
-import type { BandwidthLimiter } from '../src/pipeline/bandwidth.ts'
+import type { BandwidthLimiter } from '../src/pipeline/upload.ts'
 import type { Semaphore } from '../src/pipeline/turns.ts'
 import type { Store } from '../src/storage/store.ts'
 

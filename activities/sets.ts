@@ -1,14 +1,13 @@
 /** Activities that plan, record and find recovery sets, which are groups of sources that are backed up together. */
 import { createHash } from 'node:crypto'
 import { formatSetId } from '../src/catalog/sets.ts'
-import { listSourceRepositories } from '../src/config/copies.ts'
-import { getConfigEntry } from '../src/config/named.ts'
+import { getConfigEntry, listSourceRepositories } from '../src/config/named.ts'
 import { type Config, isCluster } from '../src/config/schema.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import type { VerificationCheck, Manifest } from '../src/core/records.ts'
 import { NEW_INSTANCE_FINGERPRINT, sortByDependencies, evaluateSetCheck, type SetMember, type SetRecord } from '../src/core/sets.ts'
 import { withProgress } from './context.ts'
-import { withRepositoryTimeout } from './in-time.ts'
+import { withRepositoryTimeout } from './in-places.ts'
 import { resolveLiveHost, resolveRestoreHost } from './placement.ts'
 import { type Services, getSourceConfig } from './services.ts'
 

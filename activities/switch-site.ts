@@ -8,19 +8,17 @@ import { HoldfastError } from '../src/core/errors.ts'
 import { readArchiveCommand } from '../src/failover/database/archive-status.ts'
 import { prepareSwitchover } from '../src/failover/database/before-stop.ts'
 import { readCanary } from '../src/failover/database/canary.ts'
-import { awaitReplayEnd, type DrainOptions, drainArchive } from '../src/failover/database/drain.ts'
+import { archiveInheritedWal, awaitReplayEnd, drainArchive, type DrainOptions } from '../src/failover/database/drain.ts'
 import { fenceSite } from '../src/failover/database/fence.ts'
-import { archiveInheritedWal } from '../src/failover/database/inherited-wal.ts'
 import { awaitReplayPast, promoteStandby } from '../src/failover/database/promote.ts'
-import { revokePromotion } from '../src/failover/database/revoke.ts'
+import { readSlotFiles } from '../src/failover/database/replication.ts'
+import { revokePromotion, unfenceSite } from '../src/failover/database/revoke.ts'
 import { inspectSite } from '../src/failover/database/site.ts'
-import { readSlotFiles } from '../src/failover/database/slot-files.ts'
-import { unfenceSite } from '../src/failover/database/unfence.ts'
-import { createWalCommands } from './archive.ts'
 import { withProgress } from './context.ts'
+import { createLivenessActivities, requireSiteDown } from './pair.ts'
+import { createRebuildActivities } from './rebuild-site.ts'
 import type { Services } from './services.ts'
-import { requireSiteDown } from './signs-of-life.ts'
-import { getOtherSiteName, type SiteRef, resolveGroupAndSite, resolveSite, getStopTimeoutMs } from './sites.ts'
+import { createWalCommands, getOtherSiteName, getStopTimeoutMs, resolveGroupAndSite, resolveSite, type SiteRef } from './sites.ts'
 
 interface ReplayTarget {
   mustReach?: { lsn: string; timeline: number }
@@ -45,7 +43,7 @@ const REPLAY_IDLE_MS = 1_500
 /** How long a planned switchover waits for the archive backlog while the primary still serves clients. */
 const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
-export function createSwitchActivities({ config }: Pick<Services, 'config'>) {
+function createSwitchActivities({ config }: Pick<Services, 'config'>) {
   const resolve: SiteResolver = (place, context) => resolveGroupAndSite(config, place, context.signal)
   return { ...createInspectAndDrainActivities(config, resolve), ...createRoleChangeActivities(resolve) }
 }
@@ -204,3 +202,10 @@ function createRoleChangeActivities(resolve: SiteResolver) {
     },
   }
 }
+
+/** Creates all failover activities that a site's host serves on its own task queue. */
+export function createHostActivities(services: Services) {
+  return { ...createSwitchActivities(services), ...createRebuildActivities(services), ...createLivenessActivities(services) }
+}
+/** The failover activities that run on a site's host. */
+export type HostActivities = ReturnType<typeof createHostActivities>

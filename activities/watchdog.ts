@@ -1,13 +1,13 @@
 /** Runs activities under the progress watchdog: an attempt that makes no progress fails with STALLED and is not retried. */
 import { Context } from '@temporalio/activity'
 import type { ActivityExecuteInput, ActivityInboundCallsInterceptor, Next } from '@temporalio/worker'
-import { DEFAULT_STALL_TIMEOUT } from '../src/config/schema/every-source.ts'
+import { DEFAULT_STALL_TIMEOUT } from '../src/config/schema/copies.ts'
 import type { Config } from '../src/config/schema.ts'
 import { parseDurationSeconds } from '../src/core/duration.ts'
 import { HoldfastError, messageOf } from '../src/core/errors.ts'
 import { Watchdog } from '../src/process/watchdog.ts'
-import { formatProgress } from '../src/runs/progress.ts'
-import { latestProgress } from './heartbeat.ts'
+import { formatProgress } from '../src/runs/describe.ts'
+import { latestProgress } from './context.ts'
 
 /** Applies the source's `stallTimeout` to the activity types in `watched`. */
 export class WatchdogInterceptor implements ActivityInboundCallsInterceptor {

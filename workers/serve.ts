@@ -2,8 +2,7 @@
 import type { WorkerCommandOptions } from '../src/cli/context.ts'
 import { loadConfig } from '../src/config/load.ts'
 import { logger } from '../src/observability/logs.ts'
-import { installRuntime } from './runtime.ts'
-import { parseRoles, startWorker } from './worker.ts'
+import { installRuntime, parseRoles, startWorker } from './worker.ts'
 
 const log = logger('worker')
 

@@ -1,6 +1,7 @@
 /** Builds the services of a worker from the configuration: stores, catalogs, drivers, WAL archives and repository limits. */
 import { tmpdir } from 'node:os'
 import type { Client } from '@temporalio/client'
+import { withRepositoryTimeout } from '../activities/in-places.ts'
 import {
   resolveLiveHost,
   findGroupOfSource,
@@ -9,21 +10,26 @@ import {
   findSiteOnHost,
   getSourceConfigOnHost,
 } from '../activities/placement.ts'
-import { type RepositoryDriver, type Services, getSourceConfig } from '../activities/services.ts'
+import { getSourceConfig, type RepositoryDriver, type RepositoryLimits, type Services } from '../activities/services.ts'
 import { createCatalog } from '../src/catalog/catalog.ts'
 import { createVerifier, type Signer } from '../src/catalog/signing.ts'
-import { getConfigEntry } from '../src/config/named.ts'
-import { type Config, isPostgres, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
+import { openSigner } from '../src/config/key-files.ts'
+import { getConfigEntry, listArchiveRepositories } from '../src/config/named.ts'
+import { type Config, isPostgres, type RepositoryConfig, type SiteConfig, type SourceConfig } from '../src/config/schema.ts'
+import type { BandwidthConfig } from '../src/config/schema/limits.ts'
 import { resolveSecret } from '../src/config/secrets.ts'
-import { openSigner } from '../src/config/signer.ts'
+import { parseSizeBytes } from '../src/core/duration.ts'
 import { HoldfastError } from '../src/core/errors.ts'
+import { createLocalClock, isInWeeklyWindow, parseWeeklyWindow } from '../src/core/windows.ts'
 import type { DriverDependencies, SourceDriver } from '../src/drivers/driver.ts'
 import { formatConnection, parseConnection } from '../src/drivers/postgres-common/connect.ts'
 import { DRIVERS } from '../src/drivers/registry.ts'
+import { createSemaphore } from '../src/pipeline/turns.ts'
+import { createBandwidthLimiter } from '../src/pipeline/upload.ts'
 import { openStore } from '../src/storage/open.ts'
 import type { Store } from '../src/storage/store.ts'
-import { createLimits } from './limits.ts'
-import { openWalArchive } from './open-archive.ts'
+import { createUnionReader } from '../src/storage/together.ts'
+import { type FetchableWalArchive, hasWalObjects } from '../src/wal/fetch.ts'
 
 export interface WiredServices extends Services {
   close(): Promise<void>
@@ -113,3 +119,92 @@ async function resolveLiveConnection(config: Config, name: string): Promise<stri
 
 const resolveSiteConnection = async ({ address, port }: SiteConfig, source: SourceConfig): Promise<string> =>
   formatConnection({ ...parseConnection(await resolveConfiguredConnection(source)), host: address, port: String(port) })
+
+/** Extra slots for safety backups beyond the concurrency limit, because applications are down while they run. */
+const SAFETY_BACKUP_SLOTS = 1
+
+/** Creates a lookup of each repository's bandwidth and concurrency limits, which all activities of a worker share. */
+export function createLimits(repositories: Readonly<Record<string, RepositoryConfig>>): (repository: string) => RepositoryLimits {
+  const cache = new Map<string, RepositoryLimits>()
+  return (name) => {
+    const found = cache.get(name)
+    if (found) return found
+    const { bandwidth, concurrentBackups } = repositories[name] ?? {}
+    const limits: RepositoryLimits = {
+      ...(bandwidth && { bandwidth: createBandwidthLimiter(createBandwidthSchedule(bandwidth)) }),
+      ...(concurrentBackups !== undefined && { turns: createSemaphore(concurrentBackups, SAFETY_BACKUP_SLOTS) }),
+    }
+    cache.set(name, limits)
+    return limits
+  }
+}
+
+/** Creates a function that returns the current bandwidth limit in bytes per second, or undefined if there is none. */
+export function createBandwidthSchedule({ limit, at, timezone }: BandwidthConfig, now = () => new Date()): () => number | undefined {
+  const clock = createLocalClock(timezone)
+  const spans = at.map((one) => ({ span: parseWeeklyWindow(one.window), limit: parseSizeBytes(one.limit) }))
+  const otherwise = limit === undefined ? undefined : parseSizeBytes(limit)
+  return () => {
+    const { day, minute } = clock(now())
+    return spans.find(({ span }) => isInWeeklyWindow(span, day, minute))?.limit ?? otherwise
+  }
+}
+
+/**
+ * Opens a `holdfast wal-push` archive in its own repository, or else in the first readable replica. With `together`, segments that one
+ * repository lacks are read from the others. If none is readable, returns the own repository, so that reads report its error.
+ *
+ * @throws NOT_FOUND if the archive is not configured.
+ */
+export async function openWalArchive(config: Config, archive: string, { together = false } = {}): Promise<FetchableWalArchive> {
+  const [own, ...copies] = listArchiveRepositories(config, archive)
+  if (own === undefined)
+    throw new HoldfastError(
+      'NOT_FOUND',
+      `There is no archive "${archive}"; the configuration has ${Object.keys(config.archives).join(', ') || 'none'}`,
+      {
+        object: archive,
+      },
+    )
+  if (copies.length === 0) return openArchiveIn(config, archive, own)
+  const openReadable = async (limit = Number.POSITIVE_INFINITY) => {
+    const found: FetchableWalArchive[] = []
+    for (const repository of [own, ...copies]) {
+      if (found.length >= limit) break
+      const one = await tryOpenArchive(config, archive, repository)
+      if (one) found.push(repository === own ? one : { ...one, copyIn: repository })
+    }
+    return found
+  }
+  const found = await openReadable(together ? undefined : 1)
+  const [first, ...others] = found
+  if (!first) return openArchiveIn(config, archive, own)
+  const store = others.length === 0 ? first.store : createUnionReader(found.map(({ store }) => store))
+  return { ...first, store, places: () => openReadable() }
+}
+
+/** Returns undefined if the repository is empty, fails or times out. */
+const tryOpenArchive = (config: Config, archive: string, repository: string): Promise<FetchableWalArchive | undefined> =>
+  withRepositoryTimeout(openArchiveIfNotEmpty(config, archive, repository), repository).catch((error: unknown) => {
+    if (error instanceof HoldfastError) return undefined
+    throw error
+  })
+
+/** Returns undefined if the archive is empty, as it is on an unmounted disk. */
+async function openArchiveIfNotEmpty(config: Config, archive: string, repository: string): Promise<FetchableWalArchive | undefined> {
+  const opened = await openArchiveIn(config, archive, repository)
+  let hasSegments = false
+  try {
+    hasSegments = await hasWalObjects(opened)
+  } finally {
+    if (!hasSegments) opened.store.close()
+  }
+  return hasSegments ? opened : undefined
+}
+
+async function openArchiveIn(config: Config, archive: string, repository: string) {
+  const found = config.repositories[repository]
+  if (!found) throw new HoldfastError('NOT_FOUND', `There is no repository "${repository}"`, { object: repository })
+  const verifier = createVerifier(config.signing.publicKeys)
+  return { archive, store: await openStore(repository, found), verifier, identityFile: config.encryption.identityFile }
+}

@@ -1,14 +1,14 @@
 /** Starts and stops a worker process: one Temporal connection, and one Temporal worker for each task queue of its roles. */
 import { Client } from '@temporalio/client'
-import { NativeConnection, Worker, type WorkerOptions } from '@temporalio/worker'
+import { DefaultLogger, NativeConnection, Runtime, Worker, type WorkerOptions } from '@temporalio/worker'
 import { createImportActivities } from '../activities/adopt.ts'
 import { createApplicationActivities } from '../activities/applications.ts'
 import { createBackupActivities } from '../activities/backup.ts'
+import { HeartbeatInterceptor } from '../activities/context.ts'
 import { createReplicationActivities } from '../activities/copies.ts'
+import { createCopyBackActivities } from '../activities/copy-back.ts'
 import { ErrorInterceptor } from '../activities/errors.ts'
-import { HeartbeatInterceptor } from '../activities/heartbeat.ts'
 import { createAuditActivities } from '../activities/evidence.ts'
-import { createHostActivities } from '../activities/host.ts'
 import { createKeyActivities } from '../activities/keys.ts'
 import { createLockActivities } from '../activities/lock.ts'
 import { ConcurrencyLimitInterceptor } from '../activities/long-steps.ts'
@@ -16,16 +16,17 @@ import { createMigrateActivities } from '../activities/migrate.ts'
 import { createNotifyActivities } from '../activities/notify.ts'
 import { createFailoverActivities } from '../activities/pair.ts'
 import { createVerifyActivities } from '../activities/proof.ts'
-import { createCopyBackActivities } from '../activities/copy-back.ts'
 import { createPitrActivities } from '../activities/recover.ts'
 import { createRestoreActivities } from '../activities/restore.ts'
 import { createRetentionActivities } from '../activities/retention.ts'
 import { createSetActivities } from '../activities/sets.ts'
 import { StaleAttemptInterceptor } from '../activities/straggler.ts'
+import { createHostActivities } from '../activities/switch-site.ts'
 import { WatchdogInterceptor } from '../activities/watchdog.ts'
 import type { Config } from '../src/config/schema.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../src/contract/vocabulary.ts'
 import { HoldfastError } from '../src/core/errors.ts'
+import { logger } from '../src/observability/logs.ts'
 import { createSemaphore, type Semaphore } from '../src/pipeline/turns.ts'
 import { connectionSettings, temporalUnreachableError } from '../src/temporal/connection.ts'
 import { createServices } from './services.ts'
@@ -195,4 +196,15 @@ function interceptors(
 async function loadWorkflowBundle(): Promise<Pick<WorkerOptions, 'workflowBundle'>> {
   const codePath = isTraced() ? undefined : process.env['HOLDFAST_WORKFLOW_BUNDLE']
   return { workflowBundle: codePath ? { codePath } : { code: await bundleWorkflows() } }
+}
+
+const SDK_LOG_LEVELS = { TRACE: 'trace', DEBUG: 'debug', INFO: 'info', WARN: 'warn', ERROR: 'error' } as const
+
+/**
+ * Sends the Temporal SDK's messages to Holdfast's structured log, which redacts secrets and honors HOLDFAST_LOG_LEVEL. Call it before the
+ * process creates a worker or connection.
+ */
+export function installRuntime(): void {
+  const log = logger('temporal')
+  Runtime.install({ logger: new DefaultLogger('INFO', ({ level, message, meta }) => log[SDK_LOG_LEVELS[level]]({ ...meta }, message)) })
 }

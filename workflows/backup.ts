@@ -1,22 +1,21 @@
 /** The backup workflow: preflight, capture, checksum and publish, followed by verification, replication and retention. */
-import { CancellationScope, isCancellation, proxyActivities, workflowInfo } from '@temporalio/workflow'
-import { isDegrading } from '../src/core/omissions.ts'
+import { CancellationScope, isCancellation, proxyActivities, sleep, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { BackupInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { BackupResult, PruneSummary } from '../src/contract/results.ts'
 import type { OperationKind } from '../src/contract/vocabulary.ts'
 import type { PointKind } from '../src/core/ids.ts'
+import { isDegrading } from '../src/core/omissions.ts'
 import { shrinkWarning } from '../src/core/shrink.ts'
 import { runChild } from './lib/child.ts'
-import { parseInput, rootFailure } from './lib/failure.ts'
+import { parseInput, rootFailure, workflowFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { withCleanupDeadline, ROLLBACK_OPTIONS, CONTROL_OPTIONS, dataOptions, rollbackOptions } from './lib/options.ts'
-import { listPruned } from './lib/pruned.ts'
+import { CONTROL_OPTIONS, dataOptions, ROLLBACK_OPTIONS, rollbackOptions, withCleanupDeadline } from './lib/options.ts'
 import { withAuditRecord, warnIfNotRecorded } from './lib/record.ts'
 import { createSaga } from './lib/saga.ts'
 import { createProgressReporter, type ProgressReporter } from './lib/view.ts'
-import { withinBackupWindow } from './lib/windows.ts'
+import { listPruned } from './retention.ts'
 
 const controlActivities = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
 const cleanupActivities = proxyActivities<BackupActivities>(withCleanupDeadline(ROLLBACK_OPTIONS))
@@ -204,5 +203,43 @@ async function replicateTo({ source, to }: { source: string; to: string }, view:
     const { code, message } = rootFailure(error)
     if (code === 'BUSY') view.step('copies', 'skipped', `another run is already copying: ${message}`)
     else result.warnings.push(`copy to ${to}: ${message}`)
+  }
+}
+
+const { windowOf } = proxyActivities<BackupActivities>(CONTROL_OPTIONS)
+
+/**
+ * Runs `body` within the source's backup window if a schedule started the run, and immediately otherwise.
+ *
+ * @throws WINDOW_CLOSED if `body` was cancelled because the window closed.
+ */
+async function withinBackupWindow<T>(source: string, view: ProgressReporter, body: () => Promise<T>): Promise<T> {
+  const isScheduled = workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
+  const closesAt = isScheduled ? await waitForBackupWindow(source, view) : undefined
+  if (closesAt === undefined) return body()
+  const scope = new CancellationScope({ cancellable: true, timeout: Math.max(1, closesAt - Date.now()) })
+  try {
+    return await scope.run(body)
+  } catch (error) {
+    if (!isCancellation(error) || Date.now() < closesAt) throw error
+    throw workflowFailure(
+      'WINDOW_CLOSED',
+      `the backup of ${source} did not finish before its backup window closed at ${new Date(closesAt).toISOString()}`,
+      {
+        object: source,
+      },
+    )
+  }
+}
+
+/** Waits until a backup window is open. Returns the deadline in epoch milliseconds, if there is one. */
+async function waitForBackupWindow(source: string, view: ProgressReporter): Promise<number | undefined> {
+  for (;;) {
+    const { opensAt, closesAt } = await windowOf({ source, at: new Date(Date.now()).toISOString() })
+    if (opensAt === undefined) return closesAt === undefined ? undefined : Date.parse(closesAt)
+    view.phase('window')
+    view.step('window', 'running', `opens at ${opensAt}`)
+    await sleep(Math.max(1, Date.parse(opensAt) - Date.now()))
+    view.step('window', 'done')
   }
 }

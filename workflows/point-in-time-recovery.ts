@@ -1,9 +1,8 @@
 /** The workflow that recovers a source to a point in time on a new instance. */
 import { type ActivityInterfaceFor, proxyActivities, workflowInfo } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
-import type { SelectedBaseBackup } from '../activities/find-base.ts'
+import type { PitrActivities, SelectedBaseBackup } from '../activities/recover.ts'
 import type { VerifyActivities } from '../activities/proof.ts'
-import type { PitrActivities } from '../activities/recover.ts'
 import type { PitrInput } from '../src/contract/inputs.ts'
 import type { RunCompletion } from '../src/contract/messages.ts'
 import type { RecoveryReport } from '../src/contract/results.ts'

@@ -1,13 +1,13 @@
 /** The workflow that prunes recovery points, host snapshots and WAL, and moves recovery points to other storage classes. */
-import { isCancellation, proxyActivities } from '@temporalio/workflow'
+import { type ActivityInterfaceFor, isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { BackupActivities } from '../activities/backup.ts'
 import type { RetentionActivities } from '../activities/retention.ts'
 import type { RetentionInput } from '../src/contract/inputs.ts'
-import type { RetentionReport } from '../src/contract/results.ts'
+import type { PruneSummary, RetentionReport } from '../src/contract/results.ts'
+import type { LogPrunePlan } from '../src/core/log.ts'
 import { isRetentionDegraded } from '../src/core/retention.ts'
 import { workflowFailure, parseInput, rootFailure } from './lib/failure.ts'
 import { withLocks } from './lib/lock.ts'
-import { describePrunedArchives, type PruneContext, pruneWalArchives } from './lib/logs.ts'
 import { CONTROL_OPTIONS, dataOptions } from './lib/options.ts'
 import { writeAuditRecord } from './lib/record.ts'
 import { createProgressReporter, withFailureOutcome, type ProgressReporter } from './lib/view.ts'
@@ -134,4 +134,61 @@ async function expireArchive(pruning: PruneContext, leaving: string[]): Promise<
   const archive = await activities.expireArchive.executeWithOptions({ summary }, [{ source, leaving, dryRun }])
   if (!dryRun && archive.segments > 0) await remember({ source, archive })
   return { archive }
+}
+
+/** The context for pruning one source. Each step writes its audit record with `remember` before the next step starts. */
+export interface PruneContext {
+  /** With `repository`, that replica repository is pruned. */
+  at: { source: string; repository?: string }
+  dryRun: boolean
+  plan: RetentionReport
+  activities: ActivityInterfaceFor<RetentionActivities>
+  remember(report: object): Promise<void>
+}
+
+/**
+ * Prunes each `holdfast wal-push` archive. Planning is a separate activity, so the recorded numbers are unaffected by retries of the
+ * deletion.
+ */
+async function pruneWalArchives(
+  { at, dryRun, plan, activities, remember }: PruneContext,
+  prunedIds: string[],
+): Promise<Pick<RetentionReport, 'logs'>> {
+  const { keepLogs = [] } = plan
+  const logs: LogPrunePlan[] = []
+  for (const { archive, keep } of keepLogs) {
+    const request = { ...at, archive, keep }
+    const summary = `log ${archive} of before the last ${keep}`
+    let log = await activities.planLog.executeWithOptions({ summary }, [{ ...request, leaving: prunedIds }])
+    if (!dryRun && log.last !== undefined) {
+      const { segments, last } = log
+      const left = await activities.removeLog.executeWithOptions({ summary: `${segments} segments of ${archive}` }, [{ ...request, last }])
+      log = { ...log, ...left }
+      await remember({ ...at, log })
+    }
+    logs.push(log)
+  }
+  return keepLogs.length > 0 ? { logs } : {}
+}
+
+/** Summarizes the pruned archives for the progress display. */
+function describePrunedArchives({ logs = [] }: RetentionReport, dryRun: boolean): string {
+  return logs
+    .map(({ archive, segments, left, locked }) => {
+      if (left !== undefined) return `; none of ${archive}: ${left}`
+      if (locked !== undefined) return `; ${archive} only up to ${locked}, which is locked`
+      return `; ${segments} segments of ${archive} ${dryRun ? 'would be deleted' : 'deleted'}`
+    })
+    .join('')
+}
+
+/** Summarizes retention reports for a parent workflow. Excludes planned recovery points that turned out to be locked, held or needed. */
+export function listPruned(reports: readonly RetentionReport[]): PruneSummary[] {
+  return reports.flatMap(({ repository, delete: planned, locked, held, needed = [], archive, logs = [] }) => {
+    const kept = new Set([...locked, ...held, ...needed.map(({ id }) => id)])
+    const recoveryPoints = planned.filter(({ id }) => !kept.has(id)).map(({ id, reason }) => ({ id, reason }))
+    // If an object lock stopped the deletion of WAL, the number of deleted segments is unknown.
+    const segments = logs.reduce((sum, log) => sum + (log.locked === undefined ? log.segments : 0), archive?.segments ?? 0)
+    return recoveryPoints.length + segments > 0 ? [{ ...(repository !== undefined && { repository }), recoveryPoints, segments }] : []
+  })
 }

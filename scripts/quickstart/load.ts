@@ -3,7 +3,7 @@
  * table.
  */
 import { join } from 'node:path'
-import { startDaemon } from '../../src/process/daemon.ts'
+import { startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 import { postgresCommand } from '../toolbox/postgres.ts'
 import type { QuickstartSession } from './session.ts'

@@ -8,7 +8,7 @@
 import { createWriteStream } from 'node:fs'
 import { setTimeout as pause } from 'node:timers/promises'
 import pg from 'pg'
-import { resolveCurrentAddress } from '../../src/failover/route.ts'
+import { resolveCurrentAddress } from '../../src/failover/traffic/authoritative.ts'
 
 interface WriterOptions {
   dns: string

@@ -2,7 +2,7 @@
 import { chmod, chown, mkdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/process/run.ts'
-import { lookUpOsUser } from '../../src/process/user.ts'
+import { lookUpOsUser } from '../../src/process/launch.ts'
 import { findProgram } from './find.ts'
 import { OS_USER, createPostgresDir } from './postgres.ts'
 

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
 import { type ErrorCode, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import type { Command } from '../../src/process/command.ts'
-import { startDaemon } from '../../src/process/daemon.ts'
+import { startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
 export interface ServerOptions {

@@ -1,8 +1,16 @@
 /** Controls dependent applications around a restore in place: stops and restarts them, and rebuilds their projections. */
-import type { ApplicationConfig } from '../config/schema/applications.ts'
-import { commandApplication } from './command.ts'
-import { kubernetesApplication } from './kubernetes.ts'
-import { systemdApplication } from './systemd.ts'
+import { setTimeout as delay } from 'node:timers/promises'
+import type {
+  ApplicationConfig,
+  CommandApplicationConfig,
+  KubernetesConfig,
+  ProjectionConfig,
+  SystemdConfig,
+} from '../config/schema/applications.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { run } from '../process/run.ts'
+import { until } from '../process/wait.ts'
 
 /** The state of an application before it was stopped. It must be JSON-serializable, because it is stored in the workflow history. */
 export interface ApplicationState {
@@ -28,5 +36,177 @@ export function openApplication(config: ApplicationConfig): Application {
       return systemdApplication(config)
     case 'command':
       return commandApplication(config)
+  }
+}
+
+const ALL_EXIT_CODES = Array.from({ length: 256 }, (_, code) => code)
+
+/** Controls an application through user-defined commands. */
+function commandApplication({ stop, start, running, timeout }: CommandApplicationConfig): Application {
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const runCommand = async ([program = '', ...args]: string[], signal: AbortSignal, accept = [0]) =>
+    run({ program, args }, { signal, timeoutMs, accept })
+  return {
+    inspect: async (signal) => ({ running: running === undefined || (await runCommand(running, signal, ALL_EXIT_CODES)).exitCode === 0 }),
+    async stop(signal) {
+      await runCommand(stop, signal)
+    },
+    async start(state, signal) {
+      if (state.running) await runCommand(start, signal)
+    },
+  }
+}
+
+/** Stops a Kubernetes workload by scaling it to zero, and starts it by restoring its replica count. */
+function kubernetesApplication({ workload, namespace, context, timeout }: KubernetesConfig): Application {
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const kubectl = async (signal: AbortSignal, ...args: string[]): Promise<string> => {
+    const where = ['--namespace', namespace, ...(context === undefined ? [] : ['--context', context])]
+    return (await run({ program: 'kubectl', args: [...args, ...where] }, { signal, timeoutMs })).stdout
+  }
+  const getReplicas = async (signal: AbortSignal): Promise<{ wanted: number; running: number }> => {
+    const { spec, status } = JSON.parse(await kubectl(signal, 'get', workload, '--output', 'json')) as {
+      spec?: { replicas?: number }
+      status?: { replicas?: number }
+    }
+    // Kubernetes omits `status.replicas` if it is zero. `spec.replicas` defaults to 1.
+    return { wanted: spec?.replicas ?? 1, running: status?.replicas ?? 0 }
+  }
+  return {
+    async inspect(signal) {
+      const { wanted } = await getReplicas(signal)
+      return { running: wanted > 0, replicas: wanted }
+    },
+    async stop(signal) {
+      await kubectl(signal, 'scale', workload, '--replicas', '0')
+      const hasStopped = async () => (await getReplicas(signal)).running === 0
+      await until(hasStopped, { timeoutMs, everyMs: 500, what: `the last replica of ${workload} to end`, signal })
+    },
+    async start({ replicas = 0 }, signal) {
+      if (replicas === 0) return
+      await kubectl(signal, 'scale', workload, '--replicas', String(replicas))
+      await kubectl(signal, 'rollout', 'status', workload, `--timeout=${Math.ceil(timeoutMs / 1000)}s`)
+    },
+  }
+}
+
+export interface ProjectionRebuild {
+  name: string
+  config: ProjectionConfig
+  /** Values that override the configured request body. */
+  parameters: Readonly<Record<string, unknown>>
+  /** True on a retry. If an earlier attempt started a rebuild that is still running, it is awaited and no new one is requested. */
+  again: boolean
+  token?: string
+  signal: AbortSignal
+  onProgress(progress: { phase: string }): void
+}
+
+const POLL_INTERVAL_MS = 1_000
+/** Timeout of one HTTP request. */
+const REQUEST_TIMEOUT_MS = 60_000
+
+/**
+ * Rebuilds a projection through its application's admin API and, if `config.status` is set, polls until it has finished.
+ *
+ * @returns The last response body of the API.
+ * @throws CHECK_FAILED if the API reports a failure or answers with an error status.
+ * @throws SOURCE_UNREACHABLE if the API does not answer.
+ * @throws PROCESS_TIMEOUT if the rebuild takes longer than `config.timeout`.
+ */
+export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Record<string, unknown>> {
+  const { name, config, parameters, again } = rebuild
+  const before = again && config.status ? await fetchStatus(rebuild) : undefined
+  const isRunning = before !== undefined && config.status?.running.includes(before.state)
+  const answer = isRunning ? {} : await callApi(rebuild, config.rebuild, { ...config.body, ...parameters })
+  if (!config.status) return answer
+  const deadline = Date.now() + parseDurationSeconds(config.timeout) * 1000
+  for (;;) {
+    const { state, said: response, progress } = await fetchStatus(rebuild)
+    if (config.status.done.includes(state)) return response
+    if (config.status.failed.includes(state))
+      throw new HoldfastError('CHECK_FAILED', `the rebuild of ${name} failed: ${JSON.stringify(response)}`, {
+        object: name,
+        retryable: false,
+      })
+    if (Date.now() > deadline)
+      throw new HoldfastError('PROCESS_TIMEOUT', `the rebuild of ${name} did not finish within ${config.timeout}: its state is ${state}`, {
+        object: name,
+      })
+    rebuild.onProgress({ phase: [state, progress].filter(Boolean).join(' ') })
+    await delay(POLL_INTERVAL_MS, undefined, { signal: rebuild.signal })
+  }
+}
+
+async function fetchStatus(rebuild: ProjectionRebuild): Promise<{ state: string; said: Record<string, unknown>; progress: string }> {
+  const { status } = rebuild.config
+  const response = await callApi(rebuild, status?.url ?? '')
+  const at = (path: string) =>
+    path.split('.').reduce<unknown>((here, key) => (here as Record<string, unknown> | undefined)?.[key], response)
+  const state = at(status?.field ?? '')
+  if (typeof state === 'string') return { state, said: response, progress: status?.progress ? String(at(status.progress) ?? '') : '' }
+  throw new HoldfastError(
+    'CHECK_FAILED',
+    `Cannot read the state of the rebuild: the answer of ${status?.url} has no text in "${status?.field}": ${JSON.stringify(response).slice(0, 200)}`,
+    {
+      object: rebuild.name,
+      next: 'correct projections.*.status.field in holdfast.yaml',
+      retryable: false,
+    },
+  )
+}
+
+/** Sends a POST request if there is a body, and a GET request otherwise. Errors never include the token. */
+async function callApi({ name, token, signal }: ProjectionRebuild, url: string, body?: object): Promise<Record<string, unknown>> {
+  const headers = {
+    ...(token !== undefined && { authorization: `Bearer ${token}` }),
+    ...(body && { 'content-type': 'application/json' }),
+  }
+  const within = AbortSignal.any([signal, AbortSignal.timeout(REQUEST_TIMEOUT_MS)])
+  const request = { headers, signal: within, ...(body && { method: 'POST', body: JSON.stringify(body) }) }
+  const reply = await fetch(url, request).catch((error: unknown) => {
+    signal.throwIfAborted()
+    throw new HoldfastError('SOURCE_UNREACHABLE', `${url} does not answer: ${causeOf(error)}`, { object: name, cause: error })
+  })
+  const text = await reply.text()
+  if (!reply.ok)
+    throw new HoldfastError('CHECK_FAILED', `${url} answered ${reply.status}: ${text.slice(0, 200)}`, {
+      object: name,
+      retryable: reply.status >= 500,
+    })
+  return parseResponse(text)
+}
+
+const causeOf = (error: unknown) => messageOf(error instanceof Error && error.cause ? error.cause : error)
+
+function parseResponse(text: string): Record<string, unknown> {
+  try {
+    const parsed: unknown = JSON.parse(text)
+    return typeof parsed === 'object' && parsed !== null ? (parsed as Record<string, unknown>) : { answer: parsed }
+  } catch {
+    return { answer: text.slice(0, 200) }
+  }
+}
+
+/** Exit code of `systemctl is-active` for a unit that is not running. */
+const INACTIVE = 3
+
+function systemdApplication({ unit, timeout }: SystemdConfig): Application {
+  const timeoutMs = parseDurationSeconds(timeout) * 1000
+  const systemctl = (signal: AbortSignal, args: string[], accept = [0]) =>
+    run({ program: 'systemctl', args }, { signal, timeoutMs, accept })
+  const state = async (signal: AbortSignal) => (await systemctl(signal, ['is-active', unit], [0, INACTIVE])).stdout.trim()
+  return {
+    inspect: async (signal) => ({ running: ['active', 'activating', 'reloading'].includes(await state(signal)) }),
+    async stop(signal) {
+      await systemctl(signal, ['stop', unit])
+    },
+    async start({ running }, signal) {
+      if (!running) return
+      await systemctl(signal, ['start', unit])
+      const now = await state(signal)
+      if (now === 'active') return
+      throw new HoldfastError('CHECK_FAILED', `${unit} was started, but is ${now}`, { object: unit, next: `systemctl status ${unit}` })
+    },
   }
 }

@@ -6,7 +6,7 @@ import { isArchiveClass } from '../core/storage-classes.ts'
 import type { StoreReader } from '../storage/store.ts'
 import type { Catalog } from './catalog.ts'
 import { mapConcurrently } from './concurrent.ts'
-import { checkStoredObjects } from './stored.ts'
+import { checkStoredObjects } from './manifests.ts'
 
 /** The properties of a new backup that determine its base. */
 export interface NewBackup {

@@ -12,21 +12,34 @@ import {
   publishAuditHead,
   verifyAuditLog,
 } from './evidence.ts'
-import { type ReplicatePointOptions, type ReplicatedPoint, replicatePoint } from './copy.ts'
-import { replicateSourceAnnotations, compareReplicas, type ReplicaState } from './copy-notes.ts'
-import { replicateSets } from './copy-sets.ts'
+import {
+  compareReplicas,
+  type ReplicaState,
+  type ReplicatedPoint,
+  replicatePoint,
+  type ReplicatePointOptions,
+  replicateSets,
+  replicateSourceAnnotations,
+} from './copy.ts'
 import { manifestKey } from './keys.ts'
 import { type PublishedManifest, type PublishOptions, publishManifest, readManifest } from './manifests.ts'
-import { addHold, addKeyRotation, appendVerification, listHolds, listKeyRotations, listVerifications } from './notes.ts'
+import {
+  addHold,
+  addKeyRotation,
+  appendVerification,
+  createRotatedHeaderLookup,
+  findCommonRecipients,
+  listHolds,
+  listKeyRotations,
+  listVerifications,
+} from './notes.ts'
 import type { RotatedHeaderLookup } from '../pipeline/under-header.ts'
 import { type CatalogContext, requireSigner } from './records.ts'
 import { deletePoint, discardUnpublished, type DeletionResult } from './remove.ts'
-import { createRotatedHeaderLookup, findCommonRecipients } from './rotated.ts'
 import { reserveId } from './reserve.ts'
 import { listSets, publishSet } from './sets.ts'
-import { deleteAttemptLeftovers } from './settle.ts'
+import { deleteAttemptLeftovers, type SweepOptions, sweepOrphans, type SweepResult } from './sweep.ts'
 import { rebuildIndex, type ListingCache, type CatalogListing, listCatalog } from './survey.ts'
-import { type SweepOptions, type SweepResult, sweepOrphans } from './sweep.ts'
 
 /** Operations on the recovery points, recovery sets and audit log of one repository. */
 export interface Catalog {

@@ -2,9 +2,8 @@
 import { HoldfastError } from '../core/errors.ts'
 import type { Artifact } from '../core/records.ts'
 import type { Progress } from '../drivers/driver.ts'
-import type { BandwidthLimiter } from '../pipeline/bandwidth.ts'
+import { type BandwidthLimiter, uploadStream } from '../pipeline/upload.ts'
 import { downloadArtifact, requireStoredObject } from '../pipeline/download.ts'
-import { uploadStream } from '../pipeline/upload.ts'
 import type { StoreReader, Store } from '../storage/store.ts'
 import { mapConcurrently } from './concurrent.ts'
 

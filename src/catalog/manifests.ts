@@ -1,10 +1,10 @@
 /** Publishes and reads manifests. A manifest is written once, after all of its artifacts are confirmed to be in the store. */
 import { HoldfastError } from '../core/errors.ts'
-import { type Manifest, manifestSchema } from '../core/records.ts'
-import { readObject } from '../storage/store.ts'
+import { type Manifest, manifestSchema, type VerificationCheck } from '../core/records.ts'
+import { readObject, type StoreReader } from '../storage/store.ts'
+import { mapConcurrently } from './concurrent.ts'
 import { dataPrefix, manifestKey, reservationKey } from './keys.ts'
 import { type CatalogContext, misplacedRecordError, parseSignedRecord, readRecord, signRecord } from './records.ts'
-import { checkStoredObjects } from './stored.ts'
 
 /** A stored manifest with its object key and the BLAKE3 digest of its stored bytes. */
 export interface PublishedManifest {
@@ -178,4 +178,18 @@ async function describeMismatches({ store }: StoreContext, manifest: Manifest): 
 async function releaseReservation(context: CatalogContext, published: PublishedManifest): Promise<PublishedManifest> {
   await context.store.delete(reservationKey(published.manifest.source, published.manifest.id))
   return published
+}
+
+/** Returns one check per artifact without downloading it. Compares the size, and the CRC32 if both the manifest and the store have one. */
+export async function checkStoredObjects(
+  store: Pick<StoreReader, 'head'>,
+  { artifacts }: Pick<Manifest, 'artifacts'>,
+): Promise<VerificationCheck[]> {
+  return mapConcurrently(artifacts, async ({ key, storedBytes, storeChecksum }) => {
+    const found = await store.head(key)
+    const canCompareCrc = storeChecksum !== undefined && found?.crc32 !== undefined
+    const expected = `${storedBytes} bytes${canCompareCrc ? `, crc32 ${storeChecksum.value}` : ''}`
+    const actual = found ? `${found.size} bytes${canCompareCrc ? `, crc32 ${found.crc32}` : ''}` : 'no object'
+    return { name: key, ok: expected === actual, expected, actual }
+  })
 }

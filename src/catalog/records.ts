@@ -2,8 +2,7 @@
 import type { z } from 'zod'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { readObject, type StoreReader, type Store } from '../storage/store.ts'
-import { canonicalBytes, blake3Hex } from './canonical.ts'
-import type { Signer, Verifier } from './signing.ts'
+import { blake3Hex, canonicalBytes, type Signer, type Verifier } from './signing.ts'
 
 export interface CatalogContext {
   store: Store

@@ -7,9 +7,10 @@ import {
   sign as signBytes,
   verify as verifyBytes,
 } from 'node:crypto'
+import { blake3 } from '@napi-rs/blake-hash'
+import canonicalize from 'canonicalize'
 import { HoldfastError, messageOf } from '../core/errors.ts'
 import { type Signature, signatureSchema } from '../core/records.ts'
-import { canonicalBytes } from './canonical.ts'
 
 /** Signs records with one private key. */
 export interface Signer {
@@ -130,4 +131,20 @@ function invalidSignatureError(object: string, why: string): HoldfastError {
 function withoutSignature(record: object): object {
   const { signature: _, ...rest } = record as { signature?: unknown }
   return rest
+}
+
+/**
+ * Serializes a record as canonical JSON (RFC 8785), so that signatures and digests are reproducible.
+ *
+ * @throws TypeError if the value has no JSON representation.
+ */
+export function canonicalBytes(record: unknown): Buffer {
+  const text = canonicalize(record)
+  if (text === undefined) throw new TypeError('a record is JSON: objects, arrays, strings, finite numbers, true, false, null')
+  return Buffer.from(text)
+}
+
+/** Returns the BLAKE3 digest as a hex string, the form used in all records. */
+export function blake3Hex(bytes: Uint8Array): string {
+  return blake3(bytes).toString('hex')
 }

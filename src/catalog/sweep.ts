@@ -1,8 +1,15 @@
 /** Deletes orphans: objects and incomplete uploads left behind by failed backups, stale attempts and interrupted deletions. */
-import { manifestKey, parsePointKey, sourcePrefix } from './keys.ts'
-import { findDependentPoints } from './needed.ts'
+import { manifestKey, parsePointKey, pointPrefix, reservationKey, sourcePrefix } from './keys.ts'
+import { readManifest } from './manifests.ts'
 import type { CatalogContext } from './records.ts'
-import { type PointObject, type DeletionResult, deletePointObjects } from './remove.ts'
+import {
+  deletePointObjects,
+  type DeletionResult,
+  discardUnpublished,
+  findDependentPoints,
+  listPointObjects,
+  type PointObject,
+} from './remove.ts'
 
 export interface SweepOptions {
   /** Newer leftovers are kept, because they may belong to a run that the caller does not know about. */
@@ -49,4 +56,29 @@ async function listUnpublishedObjects({ store }: Pick<CatalogContext, 'store'>, 
   }
   for (const [id, objects] of folders) if (objects.some(({ kind }) => kind === 'manifest')) folders.delete(id)
   return folders
+}
+
+/**
+ * Deletes leftovers of a backup's attempts: data that the manifest does not list, or everything if no manifest exists. Does nothing while
+ * the reservation exists, because the backup is then still running.
+ *
+ * A stale attempt can keep writing long after its run has ended. Therefore, both the run (after publishing) and each attempt (after its
+ * last write) call this function, and the later call cleans up.
+ */
+export async function deleteAttemptLeftovers(
+  context: Pick<CatalogContext, 'store' | 'verifier'>,
+  source: string,
+  id: string,
+): Promise<DeletionResult> {
+  const { store } = context
+  if (await store.head(reservationKey(source, id))) return { deleted: [], locked: [] }
+  const objects = await listPointObjects(context, source, id)
+  if (!objects.some(({ kind }) => kind === 'manifest')) return discardUnpublished(context, source, id)
+  const { manifest } = await readManifest(context, source, id)
+  const named = new Set(manifest.artifacts.map(({ key }) => key))
+  for await (const pending of store.pendingUploads(pointPrefix(source, id))) await store.abortUpload(pending)
+  return deletePointObjects(
+    context,
+    objects.filter(({ key, kind }) => (kind === 'data' || kind === 'other') && !named.has(key)),
+  )
 }

@@ -1,12 +1,10 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
-import { formatConfigSize } from '../core/duration.ts'
-import { formatBytes, formatDuration } from '../core/readable.ts'
+import { formatBytes, formatConfigSize, formatDuration } from '../core/duration.ts'
 import type { RepositoryUsage } from '../core/repository-fill.ts'
 import { formatHealthHeadline, formatReasonTitle } from '../state/health.ts'
-import { describeMissedObjective } from '../state/objectives.ts'
+import { describeMissedObjective, type SourceStatus } from '../state/source-status.ts'
 import type { Overview, SourceOverview } from '../state/overview.ts'
 import type { SourceStats } from '../state/source-stats.ts'
-import type { SourceStatus } from '../state/source-status.ts'
 import { formatColumns } from './output.ts'
 
 /** Formats a table with the health and the newest recovery point of each source. */

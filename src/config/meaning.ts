@@ -5,14 +5,14 @@
  */
 import { hasMixedRecipientTypes } from '../core/age-recipients.ts'
 import { parseCalendar } from '../core/calendar.ts'
+import { parseDurationSeconds } from '../core/duration.ts'
 import { messageOf } from '../core/errors.ts'
+import { kindOfSchedule } from '../core/ids.ts'
 import { sortByDependencies } from '../core/sets.ts'
+import { isArchiveClass } from '../core/storage-classes.ts'
 import { parseDateRange, parseWeeklyWindow } from '../core/windows.ts'
-import { checkReplicaTargets } from './meaning-copies.ts'
-import { checkScheduleRules } from './meaning-retention.ts'
-import { checkTransitions } from './meaning-transitions.ts'
-import type { ConfigPath } from './problem.ts'
-import { didYouMean } from './suggest.ts'
+import { type ConfigPath, didYouMean, formatConfigPath } from './problem.ts'
+import { SCHEDULE_RULES } from './schema/retention.ts'
 
 type Report = (path: ConfigPath, message: string) => void
 type Fields = Record<string, unknown>
@@ -168,4 +168,87 @@ function asEntries(value: unknown): [string, Fields][] {
 
 function asList(value: unknown): unknown[] {
   return Array.isArray(value) ? value : []
+}
+
+/** Reports duplicate replica repositories, and sources that cannot be replicated. `at` builds a key path below the source. */
+function checkReplicaTargets(
+  { driver, repository }: Fields,
+  copies: readonly unknown[],
+  at: (...rest: ConfigPath) => ConfigPath,
+  report: (path: ConfigPath, message: string) => void,
+): void {
+  if (copies.length > 0 && driver === 'postgres-physical')
+    report(
+      at('copies'),
+      'postgres-physical keeps its backups in the repository of pgBackRest: leave copies out, and configure a second repository there (repo2-path, or repo2-type=s3)',
+    )
+  const named = copies.map((copy) => (typeof copy === 'string' ? copy : (copy as Fields | null)?.['to']))
+  for (const [index, to] of named.entries()) {
+    if (typeof to !== 'string') continue
+    if (to === repository) report(at('copies', index), `${to} is the repository of the source itself: choose another one`)
+    else if (named.indexOf(to) < index) report(at('copies', index), `${to} is listed twice: merge the two entries`)
+  }
+}
+
+/** Reports retention rules on a schedule that creates no backups, or whose kind also has rules in `retention.kinds`. */
+function checkScheduleRules(
+  schedules: readonly [string, Fields][],
+  kinds: Fields,
+  at: (...rest: ConfigPath) => ConfigPath,
+  report: (path: ConfigPath, message: string) => void,
+): void {
+  for (const [name, schedule] of schedules) {
+    const kind = kindOfSchedule(name)
+    for (const rule of SCHEDULE_RULES.filter((key) => Object.hasOwn(schedule, key))) {
+      const place = at('schedules', name, rule)
+      if (kind === undefined)
+        report(
+          place,
+          `this schedule does not create backups${name === 'walSwitch' ? '. To say how long WAL is kept, set pitrWindow of the source' : ''}`,
+        )
+      else if (Object.hasOwn(kinds, kind))
+        report(place, `${formatConfigPath(at('retention', 'kinds', kind))} has rules for the same backups: keep only one of the two`)
+    }
+  }
+}
+
+/** Reports storage class settings that would archive backups that must stay readable, or that S3 cannot carry out. */
+function checkTransitions(
+  { storageClass, transitions, retrieval }: Fields,
+  sources: readonly { name: string; driver: unknown }[],
+  at: (...rest: ConfigPath) => ConfigPath,
+  report: Report,
+): void {
+  if (typeof storageClass === 'string' && isArchiveClass(storageClass))
+    report(
+      at('storageClass'),
+      `new backups must be readable at once, and ${storageClass} is an archive: use transitions to move old ones there`,
+    )
+  const rules = Array.isArray(transitions) ? (transitions as unknown[]).map((one) => (one ?? {}) as Fields) : []
+  if (rules.length === 0) return
+  for (const { name, driver } of sources)
+    if (driver === 'postgres-physical')
+      report(at('transitions'), `${name} is postgres-physical, whose backups must stay readable: give it a repository without transitions`)
+  for (const [index, rule] of rules.entries()) {
+    if (!isArchiveClass(rule['storageClass'] as string)) continue
+    const later = rules.find(
+      (other) => other !== rule && hasCommonKind(other, rule) && transitionAgeSeconds(other) >= transitionAgeSeconds(rule),
+    )
+    if (later)
+      report(
+        at('transitions', index),
+        `backups cannot be moved from ${String(rule['storageClass'])}, an archive, to ${String(later['storageClass'])}: leave one of them out`,
+      )
+    if (rule['storageClass'] === 'DEEP_ARCHIVE' && (retrieval as Fields | undefined)?.['tier'] === 'Expedited')
+      report(at('retrieval', 'tier'), 'for DEEP_ARCHIVE it must be Standard (12 h) or Bulk (48 h)')
+  }
+}
+
+function transitionAgeSeconds({ after }: Fields): number {
+  return typeof after === 'string' && /^\d+[smhd]$/.test(after) ? parseDurationSeconds(after) : Number.NaN
+}
+
+function hasCommonKind({ kinds: some }: Fields, { kinds: others }: Fields): boolean {
+  if (!Array.isArray(some) || !Array.isArray(others)) return true
+  return some.some((kind) => others.includes(kind))
 }

@@ -1,4 +1,6 @@
 /** Problems in a configuration file: their key paths, line numbers and spelling suggestions. */
+import { type Document, isMap, isNode, isPair, isScalar, isSeq, type LineCounter, type Node } from 'yaml'
+
 export type ConfigPath = readonly (string | number)[]
 
 export interface ConfigProblem {
@@ -14,4 +16,51 @@ export interface LocatedProblem extends ConfigProblem {
 /** Formats a key path like `sources.orders.tables[0]`. */
 export function formatConfigPath(path: ConfigPath): string {
   return path.reduce<string>((text, word) => (typeof word === 'number' ? `${text}[${word}]` : text ? `${text}.${word}` : word), '')
+}
+
+/** Returns the line of the key, or of its nearest ancestor if the key is missing. */
+export function findLine(document: Document, path: ConfigPath, lines: LineCounter): number {
+  let here: unknown = document.contents
+  let offset = startOf(here) ?? 0
+  for (const word of path) {
+    const found = findChildNode(here, word)
+    if (!found) break
+    offset = startOf(found.named) ?? offset
+    here = found.value
+  }
+  return lines.linePos(offset).line
+}
+
+function findChildNode(node: unknown, word: string | number): { named: unknown; value: unknown } | undefined {
+  if (isSeq(node) && typeof word === 'number')
+    return node.items[word] === undefined ? undefined : { named: node.items[word], value: node.items[word] }
+  if (!isMap(node)) return undefined
+  const pair = node.items.find((item) => isPair(item) && String(isScalar(item.key) ? item.key.value : item.key) === String(word))
+  return pair && { named: pair.key, value: pair.value }
+}
+
+function startOf(node: unknown): number | undefined {
+  return isNode(node) ? (node as Node).range?.[0] : undefined
+}
+
+/** Returns a suggestion like ` did you mean "region"?` with a leading space, or an empty string if no known word is similar. */
+export function didYouMean(word: string, known: readonly string[]): string {
+  const near = known
+    .map((name) => ({ name, distance: editDistance(word.toLowerCase(), name.toLowerCase()) }))
+    .filter(({ name, distance }) => distance <= Math.floor(Math.max(word.length, name.length) / 3))
+    .sort((a, b) => a.distance - b.distance)[0]
+  return near ? ` did you mean "${near.name}"?` : ''
+}
+
+/** Returns the Levenshtein distance. */
+function editDistance(a: string, b: string): number {
+  let previous = Array.from({ length: b.length + 1 }, (_, i) => i)
+  for (const [i, letter] of [...a].entries()) {
+    const current = [i + 1]
+    for (const [j, other] of [...b].entries()) {
+      current.push(Math.min((previous[j + 1] ?? 0) + 1, (current[j] ?? 0) + 1, (previous[j] ?? 0) + (letter === other ? 0 : 1)))
+    }
+    previous = current
+  }
+  return previous.at(-1) ?? 0
 }

@@ -1,9 +1,9 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
 import type { PointKind } from '../core/ids.ts'
-import type { LogPrunePlan } from '../core/log-expiry.ts'
+import type { LogPrunePlan } from '../core/log.ts'
 import type { Omission, VerificationDepth } from '../core/records.ts'
 import type { SetMember } from '../core/sets.ts'
-import type { TransitionPlan } from '../core/transitions.ts'
+import type { TransitionPlan } from '../core/storage-classes.ts'
 import type { ErrorCode } from '../core/errors.ts'
 import type { FailbackReport, FailoverReport, FailoverPlan, StandbyReport } from './failover.ts'
 import type { PitrTarget, WorkflowType } from './inputs.ts'

@@ -1,8 +1,11 @@
 /** Selects the rows to copy and loads them into a temporary table in the live database, where they lock nothing until the final INSERT. */
+import { formatBytes } from '../core/duration.ts'
+import { HoldfastError } from '../core/errors.ts'
+import { readTablespaceFreeSpace } from '../drivers/postgres-common/server-space.ts'
 import { quoteIdentifier } from '../drivers/postgres-common/sql.ts'
 import { compareRows, type TableRestorePlan } from './plan.ts'
 import { requireNoReusedKeys } from './sequences.ts'
-import { buildRowTextSql, type TableRestoreSessions, transferRows, generateTempName } from './sessions.ts'
+import { buildRowTextSql, generateTempName, queryColumn, type TableRestoreSessions, transferRows } from './sessions.ts'
 import { type TableColumn, findTable, type TableInfo } from './tables.ts'
 
 export interface StagedRows {
@@ -52,4 +55,22 @@ export async function stageRows({ restored, live }: TableRestoreSessions, { from
     count,
     insert: `insert into ${name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}${isMerged ? ' on conflict do nothing' : ''}`,
   }
+}
+
+/** Estimated disk usage as a multiple of the row size: the temporary table, the target table, its indexes, and the WAL for the last two. */
+const DISK_USAGE_FACTOR = 5
+
+/** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
+export async function requireLiveDiskSpace({ restored, live }: TableRestoreSessions, all: readonly RowsToCopy[]): Promise<void> {
+  let need = 0
+  for (const { from } of all)
+    need += DISK_USAGE_FACTOR * Number(await queryColumn(restored, `select coalesce(sum(pg_column_size(t.*)), 0) from ${from}`))
+  // A server without a shell or `df` cannot report its free space. Skip the check in that case.
+  const space = await readTablespaceFreeSpace(live).catch(() => undefined)
+  if (space && space.free < need)
+    throw new HoldfastError(
+      'SPACE_SHORT',
+      `Cannot copy back: ${space.name} on the live server has ${formatBytes(space.free)} free, and the rows need about ${formatBytes(need)}`,
+      { object: space.name, next: 'free space there or enlarge the disk, then copy back again' },
+    )
 }

@@ -1,6 +1,6 @@
 /** Handles live sequences that were restarted since the backup and would otherwise generate the keys of the restored rows again. */
 import { HoldfastError } from '../core/errors.ts'
-import { plural } from '../core/readable.ts'
+import { plural } from '../core/duration.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import type { TableRestorePlan } from './plan.ts'
 import { countRows, type TableRestoreSessions, queryColumn } from './sessions.ts'

@@ -1,14 +1,14 @@
 /** Writes the staged tables in one transaction, and keeps a receipt so that a retry can tell whether it committed. */
+import { readFile, rename, writeFile } from 'node:fs/promises'
 import type { CopyBackResult } from '../contract/results.ts'
-import { messageOf } from '../core/errors.ts'
-import { plural } from '../core/readable.ts'
+import { plural } from '../core/duration.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
 import type { Client } from '../drivers/postgres-common/connect.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from './as-owner.ts'
-import type { TableDdl } from './definitions.ts'
+import { revokeAllPrivileges, type TableDdl } from './definitions.ts'
 import { getTargetOwner, type TableRestorePlan } from './plan.ts'
-import { revokeAllPrivileges } from './rights.ts'
 import type { StagedRows } from './rows.ts'
-import { LIVE_LOCK_TIMEOUT } from './sessions.ts'
+import { LIVE_LOCK_TIMEOUT, queryColumn } from './sessions.ts'
 
 export type CopiedTables = Pick<CopyBackResult, 'tables' | 'warnings'>
 
@@ -89,4 +89,27 @@ async function applyGrants(live: Client, { relations, grants }: PreparedTable): 
       warnings.push(`cannot ${sql}: ${messageOf(error)}`)
     })
   return warnings
+}
+
+/**
+ * Records the open transaction's ID and result in a file. Call it before the commit: if the worker dies, the next attempt asks the server
+ * whether that transaction committed.
+ */
+export async function writeReceipt(live: Client, file: string, result: unknown): Promise<void> {
+  const [transaction] = await queryColumn(live, 'select txid_current()')
+  await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
+  await rename(`${file}.${transaction}`, file)
+}
+
+/** Returns the result of an earlier attempt if it committed. Throws SOURCE_LOCKED while its transaction is still open. */
+export async function findCommittedResult<T>(live: Client, file: string): Promise<T | undefined> {
+  const text = await readFile(file, 'utf8').catch((error: NodeJS.ErrnoException) => {
+    if (error.code !== 'ENOENT') throw error
+  })
+  if (text === undefined) return undefined
+  const { transaction, result } = JSON.parse(text) as { transaction: string; result: T }
+  const [status] = await queryColumn(live, 'select txid_status($1)', transaction)
+  if (status === 'in progress')
+    throw new HoldfastError('SOURCE_LOCKED', `An earlier attempt to copy back is still open, as transaction ${transaction}`)
+  return status === 'committed' ? result : undefined
 }

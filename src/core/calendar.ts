@@ -130,3 +130,143 @@ function atMostOne(words: string[], text: string): string | undefined {
 function invalidCalendarError(text: string, why: string): HoldfastError {
   return new HoldfastError('CONFIG_INVALID', `"${text}" is not a calendar: ${why}; write for example ${EXAMPLES}`, { object: text })
 }
+
+const MINUTE_MS = 60_000
+const DAY_MS = 24 * 60 * MINUTE_MS
+/** Interval at which the UTC offset is sampled. Clock changes are at least several weeks apart. */
+const OFFSET_SAMPLE_MS = 5 * DAY_MS
+
+/** A change of a time zone's UTC offset. Times are in epoch milliseconds. */
+export interface ClockChange {
+  /** The first instant with the new offset. */
+  at: number
+  /** The first local time that is skipped or repeated, encoded as if it were UTC. `minutes` is the length of that range. */
+  from: number
+  minutes: number
+  repeated: boolean
+}
+
+/** Returns the clock changes of a time zone between two times in epoch milliseconds, oldest first. */
+export function findClockChanges(timeZone: string, begin: number, end: number): ClockChange[] {
+  const offsetAt = createOffsetReader(timeZone)
+  const found: ClockChange[] = []
+  for (let at = begin - (begin % MINUTE_MS); at < end; at += OFFSET_SAMPLE_MS) {
+    const [before, after] = [offsetAt(at), offsetAt(at + OFFSET_SAMPLE_MS)]
+    if (before === after) continue
+    let [low, high] = [at, at + OFFSET_SAMPLE_MS]
+    while (high - low > MINUTE_MS) {
+      const middle = low + Math.floor((high - low) / 2 / MINUTE_MS) * MINUTE_MS
+      if (offsetAt(middle) === before) low = middle
+      else high = middle
+    }
+    const from = high + Math.min(before, after) * MINUTE_MS
+    found.push({ at: high, from, minutes: Math.abs(after - before), repeated: after < before })
+  }
+  return found
+}
+
+/** Returns a function that computes the zone's UTC offset in minutes at a time. */
+function createOffsetReader(timeZone: string): (at: number) => number {
+  const format = new Intl.DateTimeFormat('en-US', { timeZone, timeZoneName: 'longOffset' })
+  return (at) => {
+    const [, sign, hours, minutes] = /GMT([+-])(\d\d):(\d\d)/.exec(format.format(at)) ?? []
+    return (sign === '-' ? -1 : 1) * (Number(hours ?? 0) * 60 + Number(minutes ?? 0))
+  }
+}
+
+/** A scheduled run that is moved because a clock change skips or repeats its local time. */
+export interface MovedRun {
+  change: ClockChange
+  /** The scheduled local time. It and the replacement `instead` are encoded as if they were UTC. */
+  local: number
+  instead: number
+  /** The instants at which the run must not start. `at` is the instant at which it starts. */
+  skipped: number[]
+  at: number
+}
+
+/**
+ * Returns the runs that clock changes affect, each postponed by the length of the change. A run is not moved if the calendar also matches
+ * the later time.
+ */
+export function findMovedRuns(calendar: Calendar, changes: readonly ClockChange[]): MovedRun[] {
+  return changes.flatMap((change) => {
+    const { at, from, minutes, repeated } = change
+    const times = Array.from({ length: minutes }, (_, minute) => from + minute * MINUTE_MS)
+    const length = minutes * MINUTE_MS
+    return times
+      .filter((local) => matchesCalendar(calendar, local) && !matchesCalendar(calendar, local + length))
+      .map((local) => {
+        const first = at + local - from
+        return {
+          change,
+          local,
+          instead: local + length,
+          skipped: repeated ? [first - length, first] : [],
+          at: repeated ? first + length : first,
+        }
+      })
+  })
+}
+
+function matchesCalendar({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, local: number): boolean {
+  const date = new Date(local)
+  const day = date.getUTCDay()
+  return (
+    matchesField(minute, date.getUTCMinutes()) &&
+    matchesField(hour, date.getUTCHours()) &&
+    (dayOfMonth === undefined || dayOfMonth === date.getUTCDate()) &&
+    (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= day && day <= DAYS.indexOf(end)))
+  )
+}
+
+const matchesField = (steps: number | StepRange, value: number): boolean =>
+  typeof steps === 'number' ? steps === value : steps.start <= value && value <= steps.end && (value - steps.start) % steps.step === 0
+
+/** How far to search back. Every calendar matches at least once in 32 days. */
+const MAX_SEARCH_HOURS = 32 * 24
+
+/**
+ * Returns the last time at or before `now` at which the calendar was due, in epoch milliseconds. It accounts for runs that a clock change
+ * moves.
+ */
+export function findLastDueTime(calendar: Calendar, timezone: string, now: number): number | undefined {
+  const named = findLastMatch(calendar, timezone, now)
+  const moved = findMovedRuns(calendar, findClockChanges(timezone, now - 2 * DAY_MS, now + DAY_MS)).at(-1)
+  if (!moved || named === undefined) return named
+  if (moved.at <= now) return Math.max(named, moved.at)
+  return moved.skipped.includes(named) ? findLastMatch(calendar, timezone, Math.min(...moved.skipped) - 1) : named
+}
+
+/** Returns the last instant at or before `now` whose local time matches the calendar. */
+function findLastMatch({ minute, hour, dayOfWeek, dayOfMonth }: Calendar, timezone: string, now: number): number | undefined {
+  const read = createLocalTimeReader(timezone)
+  let at = now - (now % MINUTE_MS)
+  for (let hours = 0; hours < MAX_SEARCH_HOURS; hours++) {
+    const local = read(at)
+    const isDay =
+      (dayOfMonth === undefined || dayOfMonth === local.dayOfMonth) &&
+      (dayOfWeek === undefined || dayOfWeek.some(({ start, end }) => DAYS.indexOf(start) <= local.day && local.day <= DAYS.indexOf(end)))
+    const found = isDay && floorToStep(hour, local.hour) === local.hour ? floorToStep(minute, local.minute) : undefined
+    if (found !== undefined) return at - (local.minute - found) * MINUTE_MS
+    // Go to the last minute of the previous local hour. Some zones are offset from UTC by half an hour.
+    at -= (local.minute + 1) * MINUTE_MS
+  }
+  return undefined
+}
+
+/** Returns the greatest value of the range that does not exceed `most`. */
+function floorToStep(steps: number | StepRange, most: number): number | undefined {
+  const { start, end, step } = typeof steps === 'number' ? { start: steps, end: steps, step: 1 } : steps
+  return most < start ? undefined : start + Math.floor((Math.min(most, end) - start) / step) * step
+}
+
+function createLocalTimeReader(timeZone: string): (at: number) => { minute: number; hour: number; day: number; dayOfMonth: number } {
+  const options = { weekday: 'short', day: 'numeric', hour: 'numeric', minute: 'numeric', hourCycle: 'h23' } as const
+  const format = new Intl.DateTimeFormat('en-US', { ...options, timeZone })
+  return (at) => {
+    const parts = Object.fromEntries(format.formatToParts(at).map(({ type, value }) => [type, value]))
+    const day = DAYS.findIndex((name) => name.startsWith(String(parts['weekday']).toUpperCase()))
+    return { minute: Number(parts['minute']), hour: Number(parts['hour']), day, dayOfMonth: Number(parts['day']) }
+  }
+}

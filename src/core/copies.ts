@@ -1,9 +1,10 @@
 /** Decides which recovery points to replicate, and when a read falls back to a replica repository. */
+import { HoldfastError } from './errors.ts'
 import type { PointKind } from './ids.ts'
 import { newestFirst, findNewestPoint, describeVerificationFailure } from './points.ts'
 import type { PointSummary } from './records.ts'
 import { planRetention, type RetentionRules } from './retention.ts'
-import { findArchiveClass } from './transitions.ts'
+import { findArchiveClass } from './storage-classes.ts'
 
 export interface ReplicationRules {
   kinds?: readonly PointKind[] | undefined
@@ -127,4 +128,44 @@ function withParents(points: PointSummary[], primary: readonly PointSummary[], r
   }
   for (const { id } of points) add(id)
   return ordered
+}
+
+/** Error codes that indicate a problem with one repository, so a replica repository may succeed. */
+export const FALLBACK_ERROR_CODES: readonly string[] = [
+  'STORE_UNREACHABLE',
+  'STALLED',
+  'STORE_DENIED',
+  'NOT_FOUND',
+  'INTEGRITY',
+  'SIGNATURE_INVALID',
+]
+
+/** The error of one repository during a fallback. `place` is the repository name. */
+export interface RepositoryFailure {
+  place: string
+  error: HoldfastError
+}
+
+/**
+ * Calls `read` for each repository in order, until one call returns a value other than undefined.
+ *
+ * @param canFallBack - Decides whether to try the next repository after a `HoldfastError`. All other errors are rethrown.
+ * @returns The value (`given`), or undefined if no repository had one, and the errors of the repositories tried.
+ */
+export async function tryRepositories<T>(
+  repositories: readonly string[],
+  read: (place: string, failures: readonly RepositoryFailure[]) => Promise<T | undefined>,
+  canFallBack: (error: HoldfastError) => boolean,
+): Promise<{ given: T | undefined; failures: readonly RepositoryFailure[] }> {
+  const failures: RepositoryFailure[] = []
+  for (const place of repositories) {
+    try {
+      const given = await read(place, failures)
+      if (given !== undefined) return { given, failures }
+    } catch (error) {
+      if (!(error instanceof HoldfastError) || !canFallBack(error)) throw error
+      failures.push({ place, error })
+    }
+  }
+  return { given: undefined, failures }
 }

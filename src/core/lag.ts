@@ -1,5 +1,5 @@
 /** Decides whether a standby's replication lag exceeds the limit (`maxLag`) for a failover. */
-import { formatDuration } from './readable.ts'
+import { formatDuration } from './duration.ts'
 
 export interface LagWithLimit {
   lag: { known: boolean; bytes?: number; seconds?: number; text: string }

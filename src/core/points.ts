@@ -1,5 +1,5 @@
 /** Selects the default recovery point for a restore or an incremental backup, and decides which verification failures still count. */
-import type { PointSummary } from './records.ts'
+import { type PointSummary, VERIFICATION_DEPTHS, type VerificationDepth } from './records.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(a: Pick<PointSummary, 'createdAt' | 'id'>, b: Pick<PointSummary, 'createdAt' | 'id'>): number {
@@ -104,4 +104,30 @@ function unlessSuspect(base: PointSummary | undefined, points: readonly PointSum
   const owners = points.filter(({ id }) => id === base?.id || base?.parents.includes(id))
   const since = Math.min(...owners.map(({ createdAt }) => Date.parse(createdAt)))
   return points.some(({ proof, createdAt }) => proof?.ok === false && Date.parse(createdAt) >= since) ? undefined : base
+}
+
+/** The depth, time and result of one verification. */
+export interface VerificationOutcome {
+  depth: VerificationDepth
+  at: string
+  ok: boolean
+}
+
+/** Returns the rank of a verification's depth, from 0 for `list` to 3 for `full`. */
+export function getDepthRank({ depth }: { depth: VerificationDepth }): number {
+  return VERIFICATION_DEPTHS.indexOf(depth)
+}
+
+/** True if `later` passed strictly after the failure, at the same or a greater depth. A shallower verification cannot clear a failure. */
+export function clearsFailure(later: VerificationOutcome, failure: VerificationOutcome): boolean {
+  return later.ok && getDepthRank(later) >= getDepthRank(failure) && Date.parse(later.at) > Date.parse(failure.at)
+}
+
+/**
+ * Returns the recovery points of one source whose failed verification was not cleared by a later verification of any of its recovery
+ * points. The source is unhealthy while there is one.
+ */
+export function findUnclearedFailures(points: readonly PointSummary[]): PointSummary[] {
+  const verifications = points.flatMap(({ proof }) => proof ?? [])
+  return points.filter(({ proof }) => proof && !proof.ok && !verifications.some((later) => clearsFailure(later, proof)))
 }

@@ -2,8 +2,7 @@
 import { parseSizeBytes, formatConfigSize } from './duration.ts'
 import { HoldfastError } from './errors.ts'
 import type { PointKind } from './ids.ts'
-import { newestFirst } from './points.ts'
-import { findUnclearedFailures } from './proofs.ts'
+import { findUnclearedFailures, newestFirst } from './points.ts'
 import type { PointSummary } from './records.ts'
 
 /** The `limit` setting of a repository, with sizes like `80GB`. */

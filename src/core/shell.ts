@@ -5,3 +5,39 @@ export const doubleQuote = (text: string): string => `"${text.replace(/[\\"$`]/g
 
 /** Returns the text as a single shell argument. It adds single quotes only if they are needed. */
 export const quoteShellArg = (word: string): string => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`)
+
+/** The fields of the `restore` workflow's input that appear in its command line. */
+export interface InPlaceCommandOptions {
+  source: string
+  recoveryPoint: string
+  /** The fingerprint of the live target. Without it, the command is refused and prints the fingerprint. */
+  confirm?: string
+  parts?: readonly string[] | undefined
+  into?: string | undefined
+  mode?: string | undefined
+  to?: string | undefined
+  toSequence?: number | undefined
+  repository?: string | undefined
+  safetyBackup?: boolean
+}
+
+/** Returns the command for a restore in place. It includes every given option, so that it restores exactly the same data. */
+export function formatInPlaceCommand({
+  source,
+  recoveryPoint,
+  confirm,
+  parts,
+  safetyBackup = true,
+  ...chosen
+}: InPlaceCommandOptions): string {
+  const { into, mode, to, toSequence, repository } = chosen
+  const options = { confirm, part: parts, into, mode, to, 'to-sequence': toSequence, repository }
+  const words = Object.entries(options).flatMap(([option, value]) =>
+    [value ?? []].flat().map((one) => `--${option} ${quoteShellArg(String(one))}`),
+  )
+  return ['holdfast restore', source, recoveryPoint, '--in-place', ...words, ...(safetyBackup ? [] : ['--no-safety-backup'])].join(' ')
+}
+
+/** Returns the command that copies tables from a restored instance into the live database. */
+export const formatCopyBackCommand = (source: string, instance: string, tables: readonly string[]): string =>
+  ['holdfast copy-back', source, instance, ...tables.map((name) => `--table ${quoteShellArg(name)}`)].join(' ')

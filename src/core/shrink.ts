@@ -5,7 +5,7 @@
  * repeats the unaccepted shrink and the last acceptance, so pruning older recovery points changes neither.
  */
 import { type PointSelection, isFutureDated, newestFirst, describeVerificationFailure, selectDefaultPoint } from './points.ts'
-import { formatBytes } from './readable.ts'
+import { formatBytes } from './duration.ts'
 import type { Manifest, PointSummary, Shrink } from './records.ts'
 
 const HOUR_MS = 3_600_000

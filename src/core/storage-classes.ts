@@ -2,6 +2,11 @@
  * S3 storage classes, and the plan for moving old recovery points between them. `STORAGE_CLASSES` lists the possible targets, most
  * expensive first.
  */
+import { parseDurationSeconds } from './duration.ts'
+import type { PointKind } from './ids.ts'
+import { newestFirst } from './points.ts'
+import type { PointSummary } from './records.ts'
+
 export const STORAGE_CLASSES = ['STANDARD_IA', 'ONEZONE_IA', 'GLACIER_IR', 'GLACIER', 'DEEP_ARCHIVE'] as const
 export type StorageClass = (typeof STORAGE_CLASSES)[number]
 
@@ -9,3 +14,79 @@ export type StorageClass = (typeof STORAGE_CLASSES)[number]
 const ARCHIVE_CLASSES: readonly (string | undefined)[] = ['GLACIER', 'DEEP_ARCHIVE']
 /** True for GLACIER and DEEP_ARCHIVE, whose objects must be retrieved before they can be read. */
 export const isArchiveClass = (storageClass: string | undefined): boolean => ARCHIVE_CLASSES.includes(storageClass)
+
+/** A rule that moves old recovery points to another storage class. */
+export interface Transition {
+  /** The minimum age, such as `90d`. */
+  after: string
+  storageClass: StorageClass
+  /** Limits the rule to these kinds of recovery points. */
+  kinds?: readonly PointKind[] | undefined
+}
+
+/** The storage class transitions to perform now, and the postponed transitions. */
+export interface TransitionPlan {
+  /** Newest first, so that a dependency is moved after the recovery points that need it. */
+  move: { id: string; storageClass: StorageClass }[]
+  /** Recovery points that are old enough to be archived, but must remain readable. */
+  stay: { id: string; why: string }[]
+}
+
+/**
+ * Plans storage class transitions for the retained recovery points of one source.
+ *
+ * It never archives the newest recovery point of a kind, the newest verified one, or a dependency of an unarchived one, because a backup,
+ * verification or restore may need them at once. If `healthy` is false, it archives nothing.
+ */
+export function planTransitions(
+  points: readonly PointSummary[],
+  transitions: readonly Transition[],
+  now: Date,
+  { healthy }: { healthy: boolean },
+): TransitionPlan {
+  const plan: TransitionPlan = { move: [], stay: [] }
+  const sorted = [...points].sort(newestFirst)
+  const archived = new Set(sorted.filter(isArchived).map(({ id }) => id))
+  for (const point of sorted) {
+    const { id } = point
+    const to = selectTargetClass(point, transitions, now)
+    if (to === undefined || !needsTransition(point, to)) continue
+    const why = isArchiveClass(to)
+      ? healthy
+        ? findReasonToStayReadable(point, sorted, archived)
+        : 'a verification of the source failed'
+      : undefined
+    if (why !== undefined) plan.stay.push({ id, why })
+    else plan.move.push({ id, storageClass: to })
+    if (why === undefined && isArchiveClass(to)) archived.add(id)
+  }
+  return plan
+}
+
+/** Returns the storage class of the matching rule with the greatest age. */
+function selectTargetClass({ kind, createdAt }: PointSummary, transitions: readonly Transition[], now: Date): StorageClass | undefined {
+  const age = (now.getTime() - Date.parse(createdAt)) / 1000
+  return [...transitions]
+    .filter(({ kinds, after }) => (!kinds || kinds.includes(kind)) && age >= parseDurationSeconds(after))
+    .sort((a, b) => parseDurationSeconds(a.after) - parseDurationSeconds(b.after))
+    .at(-1)?.storageClass
+}
+
+/** True if some artifacts still need to be moved, for example after an interrupted run. Archived artifacts are never moved. */
+const needsTransition = ({ storageClasses = ['STANDARD'] }: PointSummary, to: StorageClass): boolean =>
+  storageClasses.some((one) => one !== to && !isArchiveClass(one))
+
+const isArchived = ({ storageClasses = [] }: PointSummary): boolean => storageClasses.some(isArchiveClass)
+
+function findReasonToStayReadable(point: PointSummary, sorted: readonly PointSummary[], archived: ReadonlySet<string>): string | undefined {
+  if (sorted.find(({ kind }) => kind === point.kind) === point) return `it is the newest of kind ${point.kind}`
+  if (sorted.find(({ good }) => good) === point) return 'it is the last one that is known to be good'
+  const needing = sorted.find(({ id, parents }) => parents.includes(point.id) && !archived.has(id))
+  return needing && `${needing.id} needs it`
+}
+
+/** Returns the archive storage class that the recovery point or a direct dependency is in, or undefined if no retrieval is needed. */
+export function findArchiveClass({ storageClasses = [], parents }: PointSummary, points: readonly PointSummary[]): string | undefined {
+  const needed = points.filter(({ id }) => parents.includes(id)).flatMap((one) => one.storageClasses ?? [])
+  return [...storageClasses, ...needed].find(isArchiveClass)
+}

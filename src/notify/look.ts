@@ -1,11 +1,8 @@
 /** Decides which notifications and monitoring pings are due, based on the same overview that the web UI shows. Performs no I/O. */
 import type { Config } from '../config/schema.ts'
-import type { PendingNotifications, NotifyState } from '../contract/notify.ts'
-import type { Overview } from '../state/overview.ts'
-import { groupIncidents } from './groups.ts'
-import { healthIncidents } from './health.ts'
-import { planPings } from './pings.ts'
-import { channelIncidents, type RunSummaries, runIncidents, waitingIncidents } from './runs.ts'
+import type { BackupPing, NotifyState, PendingNotifications } from '../contract/notify.ts'
+import { findLastBackupRun, type Overview } from '../state/overview.ts'
+import { channelIncidents, groupIncidents, healthIncidents, runIncidents, type RunSummaries, waitingIncidents } from './incident.ts'
 import { updateThreads, listDueMessages } from './threads.ts'
 
 export interface NotificationInput {
@@ -44,4 +41,37 @@ export function planNotifications({ overview, reasons }: NotificationInput, conf
     pings: planPings(known, config, last),
     heartbeat: notifications.heartbeat !== undefined,
   }
+}
+
+/**
+ * Returns the start, success and failure pings that each source's monitoring service has not received. Ignores backups that ended before
+ * `since`.
+ */
+export function planPings(
+  { runs, sources }: Pick<Overview, 'runs' | 'sources'>,
+  config: Config,
+  { pinged, since }: Pick<NotifyState, 'pinged' | 'since'>,
+): BackupPing[] {
+  return sources.flatMap(({ source, health }): BackupPing[] => {
+    if (config.sources[source]?.ping === undefined) return []
+    const running = runs.find((run) => run.type === 'backup' && run.about === source && run.endedAt === undefined)
+    const ended = findLastBackupRun(runs, source)
+    const alreadySent = pinged[source] ?? ''
+    const end = ended && `${ended.workflowId} ended`
+    if (
+      ended?.endedAt !== undefined &&
+      end !== undefined &&
+      !alreadySent.includes(end) &&
+      ended.endedAt > since &&
+      ended.outcome !== 'cancelled'
+    ) {
+      // A completed backup counts as a failure if the source is failing, for example after a failed verification.
+      const isHealthy = ended.outcome !== 'failed' && health !== 'failing'
+      return [{ source, signal: isHealthy ? 'success' : 'fail', state: end }]
+    }
+    const start = running && `${running.workflowId} began`
+    if (start === undefined || alreadySent.includes(start)) return []
+    // Keep both events in the state, so that the previous end is not reported again.
+    return [{ source, signal: 'start', state: end === undefined ? start : `${end}, ${start}` }]
+  })
 }

@@ -1,10 +1,13 @@
 /** Delivers notifications and monitoring pings, and blocks receiver addresses that would allow server-side request forgery. */
-import type { ChannelConfig, Config } from '../config/schema.ts'
+import { lookup, type LookupOptions } from 'node:dns'
+import { BlockList, isIP, type LookupFunction } from 'node:net'
+import { Agent, request } from 'undici'
 import { getConfigEntry } from '../config/named.ts'
+import type { ChannelConfig, Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../contract/notify.ts'
-import { ntfyBody, pagerdutyBody, slackBody, webhookBody } from './channels/bodies.ts'
-import { parseReceiverUrl, type PostRequest, post } from './post.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './text.ts'
 
 export type NotifyConfig = Pick<Config, 'notifications' | 'sources'>
 
@@ -67,4 +70,132 @@ export async function sendPing({ notifications, sources }: NotifyConfig, { sourc
   const url = parseReceiverUrl(await resolveSecret(configured))
   if (signal !== 'success') url.pathname = `${url.pathname.replace(/\/$/, '')}/${signal}`
   await post({ url: url.href, privateAddresses: notifications.privateAddresses })
+}
+
+/** Link-local addresses and cloud metadata services, which expose credentials. They are always blocked. */
+const BLOCKED_ADDRESSES = createBlockList(['169.254.0.0/16', '100.100.100.200/32', '168.63.129.16/32'], ['fe80::/10', 'fd00:ec2::254/128'])
+/** Loopback and private networks. They are blocked unless `notifications.privateAddresses` is set. */
+const PRIVATE_ADDRESSES = createBlockList(
+  ['0.0.0.0/8', '10.0.0.0/8', '100.64.0.0/10', '127.0.0.0/8', '172.16.0.0/12', '192.168.0.0/16'],
+  ['::/128', '::1/128', 'fc00::/7'],
+)
+
+function createBlockList(ipv4Ranges: readonly string[], ipv6Ranges: readonly string[]): BlockList {
+  const list = new BlockList()
+  const add = (family: 'ipv4' | 'ipv6') => (range: string) => {
+    const [address = '', bits] = range.split('/')
+    list.addSubnet(address, Number(bits), family)
+  }
+  ipv4Ranges.forEach(add('ipv4'))
+  ipv6Ranges.forEach(add('ipv6'))
+  return list
+}
+
+/**
+ * Checks an IP address against the block lists. Host names pass here, and `guardedLookup` checks their resolved addresses.
+ *
+ * @throws MESSAGE_REFUSED if the address is blocked.
+ */
+function requireAllowedAddress(host: string, privateAddresses: boolean): void {
+  const address = host.replace(/^\[|\]$/g, '')
+  if (isIP(address) === 0) return
+  const family = isIP(address) === 4 ? 'ipv4' : 'ipv6'
+  const refuse = (why: string, next: string) => {
+    throw new HoldfastError('MESSAGE_REFUSED', `Nothing is sent to ${address}: ${why}`, { object: address, next })
+  }
+  if (BLOCKED_ADDRESSES.check(address, family)) refuse('it is a link-local or metadata address', 'name another receiver')
+  if (!privateAddresses && PRIVATE_ADDRESSES.check(address, family))
+    refuse('it is on this machine or in a private network', 'set notifications.privateAddresses: true if the receiver is yours')
+}
+
+/** Returns a DNS lookup function that fails for blocked addresses. Checking at connection time prevents DNS rebinding. */
+function guardedLookup(privateAddresses: boolean): LookupFunction {
+  return (host, options, callback) => {
+    lookup(host, { ...(options as LookupOptions), all: true }, (error, addresses) => {
+      if (error) return callback(error, '')
+      try {
+        for (const { address } of addresses) requireAllowedAddress(address, privateAddresses)
+      } catch (refusal) {
+        return callback(refusal as NodeJS.ErrnoException, '')
+      }
+      const [first] = addresses
+      if (options.all) callback(null, addresses)
+      else callback(null, first?.address ?? '', first?.family)
+    })
+  }
+}
+
+/** An HTTP request to a receiver. The URL may contain a secret, so errors show only its host. */
+export interface PostRequest {
+  url: string
+  /** Sent as JSON. If undefined, the request has no body. */
+  body?: object
+  token?: string
+  privateAddresses: boolean
+  signal?: AbortSignal
+}
+
+const TIMEOUT_MS = 10_000
+/** The maximum number of characters of a response body to include in an error. */
+const MAX_RESPONSE_CHARS = 200
+
+/**
+ * Sends a POST request and resolves on a 2xx response.
+ *
+ * @throws RECEIVER_UNREACHABLE if a retry may succeed.
+ * @throws MESSAGE_REFUSED if the failure is permanent.
+ */
+async function post({ url, body, token, privateAddresses, signal }: PostRequest): Promise<void> {
+  const { host, hostname } = parseReceiverUrl(url)
+  requireAllowedAddress(hostname, privateAddresses)
+  const dispatcher = new Agent({
+    connect: { lookup: guardedLookup(privateAddresses), timeout: TIMEOUT_MS },
+    headersTimeout: TIMEOUT_MS,
+    bodyTimeout: TIMEOUT_MS,
+  })
+  try {
+    const response = await request(url, {
+      method: 'POST',
+      dispatcher,
+      headers: {
+        'user-agent': 'holdfast',
+        ...(body && { 'content-type': 'application/json' }),
+        ...(token !== undefined && { authorization: `Bearer ${token}` }),
+      },
+      ...(body && { body: JSON.stringify(body) }),
+      ...(signal && { signal }),
+    })
+    const responseText = toSingleLine(await readResponsePrefix(response.body))
+    if (response.statusCode >= 200 && response.statusCode < 300) return
+    throw statusError(host, response.statusCode, responseText)
+  } catch (error) {
+    if (error instanceof HoldfastError) throw error
+    if (error instanceof Error && error.cause instanceof HoldfastError) throw error.cause
+    throw new HoldfastError('RECEIVER_UNREACHABLE', `${host} does not answer: ${messageOf(error)}`, { object: host, cause: error })
+  } finally {
+    await dispatcher.destroy()
+  }
+}
+
+/** Redirects count as failures, because they could lead to any address. */
+function statusError(host: string, status: number, responseText: string): HoldfastError {
+  const isRetryable = status >= 500 || status === 408 || status === 425 || status === 429
+  const message = `${host} answers with status ${status}${responseText ? `: ${responseText}` : ''}`
+  return new HoldfastError(isRetryable ? 'RECEIVER_UNREACHABLE' : 'MESSAGE_REFUSED', message, { object: host })
+}
+
+/** Parses an HTTP or HTTPS URL. The error omits the URL, which may contain a secret. */
+function parseReceiverUrl(url: string): URL {
+  const address = URL.parse(url)
+  if (address && ['http:', 'https:'].includes(address.protocol)) return address
+  throw new HoldfastError('MESSAGE_REFUSED', 'The address of the receiver is not a URL that begins with https:// or http://')
+}
+
+async function readResponsePrefix(body: AsyncIterable<Buffer>): Promise<string> {
+  let text = ''
+  for await (const chunk of body) {
+    text += chunk.toString('utf8')
+    if (text.length >= MAX_RESPONSE_CHARS) break
+  }
+  return text.slice(0, MAX_RESPONSE_CHARS)
 }

@@ -8,8 +8,7 @@ import { startChain } from '../process/chain.ts'
 import type { Command } from '../process/command.ts'
 import type { Store } from '../storage/store.ts'
 import { progressWatchdog } from '../process/watchdog.ts'
-import type { BandwidthLimiter } from './bandwidth.ts'
-import { uploadStream } from './upload.ts'
+import { type BandwidthLimiter, uploadStream } from './upload.ts'
 
 export interface SinkOptions {
   store: Store

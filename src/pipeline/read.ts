@@ -51,7 +51,7 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
 }
 
 /** Pipes the plaintext through the commands and returns the first 64 chunks of the last command's output. */
-export async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
+async function pipeToCommands(options: ArtifactSourceOptions, artifact: Artifact, into: Command[]): Promise<string> {
   const opened = await startReadPipeline(options, artifact, into)
   const printed: Buffer[] = []
   for await (const chunk of readPipelineOutput(options, artifact, opened)) if (printed.length < 64) printed.push(chunk)
@@ -196,4 +196,52 @@ function attributeToFailedStage(stages: StageExit[], error: HoldfastError): Hold
     cause: error,
     details: { ...error.details, command, stderr, exitCode: Number(ended.replace(/\D/g, '')) },
   })
+}
+
+/** Artifacts up to this size can be read completely within seconds. */
+const DEFAULT_FULL_READ_BYTES = 64 * 1024 * 1024
+
+export interface DecryptionCheckOptions extends ArtifactSourceOptions {
+  /** Artifacts up to this stored size are read completely; 64 MiB by default. */
+  wholeUpTo?: number
+}
+
+/**
+ * Checks that the identity can decrypt an artifact. Reads only the beginning of a large artifact, so the check is always fast.
+ *
+ * @returns How much of the artifact was read.
+ * @throws KEY_WRONG, KEY_MISSING, INTEGRITY or a store error.
+ */
+export async function checkDecryptable(
+  artifact: Artifact,
+  { wholeUpTo = DEFAULT_FULL_READ_BYTES, ...options }: DecryptionCheckOptions,
+): Promise<'whole' | 'beginning'> {
+  if (artifact.storedBytes <= wholeUpTo) {
+    await readAndDiscardArtifact(options.store, artifact, options)
+    return 'whole'
+  }
+  // The first chunk shows that the key is correct, and age has authenticated it. A verification checks the rest.
+  const stream = await createArtifactSource(options).read(artifact)
+  for await (const _ of stream) break
+  return 'beginning'
+}
+
+export interface ArtifactSizes {
+  storedBytes: number
+  plainBytes: number
+}
+
+/**
+ * Downloads, decrypts and decompresses a whole artifact and discards the output, for a verification at depth `read`.
+ *
+ * @returns The stored and uncompressed sizes in bytes.
+ * @throws INTEGRITY, KEY_WRONG, KEY_MISSING or a store error.
+ */
+export async function readAndDiscardArtifact(
+  store: ArtifactSourceOptions['store'],
+  artifact: Artifact,
+  options: Omit<ArtifactSourceOptions, 'store'>,
+): Promise<ArtifactSizes> {
+  const printed = await pipeToCommands({ ...options, store }, artifact, [{ program: 'wc', args: ['-c'] }])
+  return { storedBytes: artifact.storedBytes, plainBytes: Number(printed) }
 }

@@ -1,11 +1,11 @@
 /** Uploads a stream of unknown length in parts, with bounded memory and an optional bandwidth limit. */
 import type { Readable } from 'node:stream'
+import { setTimeout as delay } from 'node:timers/promises'
 import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../core/errors.ts'
+import { allowSilence } from '../process/watchdog.ts'
 import type { Store, MultipartUpload } from '../storage/store.ts'
-import type { BandwidthLimiter } from './bandwidth.ts'
-import { getPartSize, getPartConcurrency } from './parts.ts'
 
 export interface UploadOptions {
   signal?: AbortSignal
@@ -153,4 +153,50 @@ function crcToBase64(crc: number): string {
   const bytes = Buffer.alloc(4)
   bytes.writeUInt32BE(crc >>> 0)
   return bytes.toString('base64')
+}
+
+/** A limit on bytes per second that several uploads share. */
+export interface BandwidthLimiter {
+  /** Resolves when the bytes may be sent. */
+  take(bytes: number, signal?: AbortSignal): Promise<void>
+}
+
+/**
+ * Creates a limiter that paces callers evenly and allows no burst after an idle period.
+ *
+ * @param limit - Bytes per second. A function is evaluated for every request and may return undefined for no limit.
+ * @param now - A clock in milliseconds.
+ */
+export function createBandwidthLimiter(
+  limit: number | (() => number | undefined),
+  now: () => number = () => performance.now(),
+): BandwidthLimiter {
+  const limitNow = typeof limit === 'number' ? () => limit : limit
+  let nextFreeAt = 0
+  return {
+    async take(bytes, signal) {
+      const bytesPerSecond = limitNow()
+      if (bytesPerSecond === undefined) return
+      const start = Math.max(nextFreeAt, now())
+      nextFreeAt = start + (bytes / bytesPerSecond) * 1000
+      const wait = start - now()
+      if (wait > 0) await allowSilence(delay(wait, undefined, signal ? { signal } : {}))
+    },
+  }
+}
+
+const MIB = 1024 * 1024
+const FIRST_PART_BYTES = 8 * MIB
+/** Memory limit for all parts in flight. A larger part is uploaded alone. */
+const MAX_IN_FLIGHT_BYTES = 64 * MIB
+const MAX_PARTS_IN_FLIGHT = 4
+
+/** Returns the size in bytes of a part, numbered from 1. Sizes grow every 500 parts, so that 10,000 parts hold about 0.8 TiB. */
+export function getPartSize(number: number, least = 0, first = FIRST_PART_BYTES): number {
+  return Math.max(least, first * (1 + Math.floor((number - 1) / 500)))
+}
+
+/** Returns how many parts of this size may be uploaded concurrently. */
+export function getPartConcurrency(bytes: number): number {
+  return Math.max(1, Math.min(MAX_PARTS_IN_FLIGHT, Math.floor(MAX_IN_FLIGHT_BYTES / bytes)))
 }

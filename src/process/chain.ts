@@ -4,13 +4,20 @@
  * The output stream ends normally only if every program succeeds, so truncated output is never mistaken for complete output.
  */
 import { PassThrough, type Readable } from 'node:stream'
-import { type Command, describeCommand } from './command.ts'
-import { superviseChain, type Stage } from './chain-watch.ts'
-import { cancelledError } from './failure.ts'
-import { launch } from './launch.ts'
-import { keepTail } from './output.ts'
-import { requireProgram } from './find.ts'
-import { terminate } from './terminate.ts'
+import { pipeline } from 'node:stream/promises'
+import { setTimeout as delay } from 'node:timers/promises'
+import { HoldfastError, messageOf } from '../core/errors.ts'
+import { type Command, describeCommand, requireProgram } from './command.ts'
+import { type Exit, launch, type LaunchedProgram, terminate } from './launch.ts'
+import {
+  cancelledError,
+  type CapturedOutput,
+  describeExit,
+  drainStreams,
+  formatStderrTail,
+  keepTail,
+  processFailedError,
+} from './output.ts'
 
 export interface ChainOptions {
   /** Input of the first program. An error on this stream fails the chain. The default is the first command's own `stdin`. */
@@ -99,4 +106,160 @@ function startStage(command: Command, previous: Stage | undefined, hasInput: boo
     stage.ended = { exit, at: performance.now() }
   })
   return stage
+}
+
+export interface Stage extends LaunchedProgram {
+  stderr: CapturedOutput
+  ended?: { exit: Exit; at: number }
+  /** True if the program was still running when the chain was stopped. Its exit status is then not the cause of the failure. */
+  stopped?: boolean
+}
+
+export interface SupervisedChain {
+  stages: Stage[]
+  /** The whole pipeline as one line, for messages. */
+  whole: string
+  stdout: PassThrough
+  stop(): Promise<void>
+  stdin?: Readable
+  signal?: AbortSignal
+  accept?: readonly number[]
+}
+
+/** After a failure, how long to wait for other programs that fail for the same cause before stopping them. It allows for a busy machine. */
+const SAME_CAUSE_MS = 500
+
+/** Resolves when all programs have succeeded and all input and output is transferred. Otherwise stops the programs and rejects. */
+async function superviseChain(chain: SupervisedChain): Promise<void> {
+  const { stages, stdout, signal } = chain
+  let abort = () => {}
+  const aborted = new Promise<never>((_, reject) => {
+    abort = () => reject(cancelledError(chain.whole, signal))
+  })
+  signal?.addEventListener('abort', abort, { once: true })
+  try {
+    await Promise.race([
+      aborted,
+      Promise.all([pipeInput(chain), pipeOutput(chain), ...stages.map((stage) => requireSuccessfulExit(stage, chain))]),
+    ])
+    await drainStreams(...stages.map(({ child }) => child.stderr))
+    stdout.end()
+  } catch (error) {
+    const failure = await stopAndDiagnose(chain, error)
+    stdout.destroy(failure)
+    throw failure
+  } finally {
+    signal?.removeEventListener('abort', abort)
+  }
+}
+
+async function requireSuccessfulExit(stage: Stage, { accept = [0] }: SupervisedChain): Promise<void> {
+  const { code } = await stage.exited
+  if (code === null || !accept.includes(code)) throw new StageFailed()
+}
+
+/** Signals that a program failed. The root cause is determined after all programs have exited. */
+class StageFailed extends Error {}
+
+async function stopAndDiagnose(chain: SupervisedChain, error: unknown): Promise<Error> {
+  const { stages } = chain
+  if (error instanceof StageFailed || error instanceof InputRefused) await waitForOtherStages(stages)
+  for (const stage of stages) stage.stopped = stage.ended === undefined
+  await chain.stop()
+  stages.at(-1)?.child.stdout?.destroy()
+  await Promise.all(stages.map((stage) => stage.exited))
+  await drainStreams(...stages.map(({ child }) => child.stderr))
+  if (error instanceof StageFailed) return findRootCause(stages)
+  if (error instanceof InputRefused) return listFailedStages(stages).length > 0 ? findRootCause(stages) : error.asFailure(stages)
+  return error as Error
+}
+
+async function waitForOtherStages(stages: Stage[]): Promise<void> {
+  const waiting = new AbortController()
+  const timeout = delay(SAME_CAUSE_MS, undefined, { signal: waiting.signal }).catch(() => {})
+  await Promise.race([timeout, Promise.all(stages.map((stage) => stage.exited))])
+  waiting.abort()
+}
+
+/**
+ * Returns the error of the program that caused the failure, ignoring programs that only lost their reader.
+ * Exit order is unreliable: a program may close its output before it exits, so that the next one fails earlier. The first failed program in
+ * pipeline order with output on stderr is therefore preferred.
+ */
+function findRootCause(stages: Stage[]): HoldfastError {
+  const inOrder = listFailedStages(stages).sort((a, b) => a.ended.at - b.ended.at)
+  const alone = listFailedStages(stages).filter((stage) => !hasBrokenPipe(stage))
+  const culprit = alone.find(({ stderr }) => stderr.text().trim() !== '') ?? inOrder.find((stage) => alone.includes(stage)) ?? inOrder[0]
+  if (!culprit) throw new Error('a chain without a failed stage has nobody to blame')
+  const all = stages.map((stage) => ({
+    command: describeCommand(stage.command),
+    ended: describeExit(exitOf(stage)),
+    stderr: formatStderrTail(stage.stderr.text(), stage.command),
+  }))
+  return processFailedError({ command: culprit.command, exit: culprit.ended.exit, stderr: culprit.stderr.text() }, { stages: all })
+}
+
+// Node's pipes are sockets. A writer sees a connection reset if its reader died with unread bytes, and SIGPIPE or EPIPE otherwise.
+function hasBrokenPipe({ ended, stderr }: EndedStage): boolean {
+  return ended.exit.signal === 'SIGPIPE' || /broken pipe|connection reset by peer/i.test(stderr.text())
+}
+
+const exitOf = (stage: Stage): Exit => stage.ended?.exit ?? { code: null, signal: null }
+
+type EndedStage = Stage & Required<Pick<Stage, 'ended'>>
+
+function listFailedStages(stages: Stage[]): EndedStage[] {
+  return stages.filter((stage): stage is EndedStage => !stage.stopped && stage.ended !== undefined && stage.ended.exit.code !== 0)
+}
+
+/** The first program closed its stdin before the input ended. This is a failure even if the program exited with 0. */
+class InputRefused extends Error {
+  asFailure(stages: Stage[]): HoldfastError {
+    const first = stages[0]
+    const name = first ? describeCommand(first.command) : 'the chain'
+    return new HoldfastError('PROCESS_FAILED', `${name} stopped reading before the end of its input`, {
+      object: first?.command.program,
+      cause: this.cause,
+    })
+  }
+}
+
+async function pipeInput({ stages, stdin, whole }: SupervisedChain): Promise<void> {
+  const first = stages[0]
+  const into = first?.child.stdin
+  if (!first || !into) return
+  if (!stdin) {
+    into.on('error', () => {})
+    into.end(first.command.stdin)
+    return
+  }
+  let origin: 'source' | 'program' | undefined
+  stdin.once('error', () => {
+    origin ??= 'source'
+  })
+  into.once('error', () => {
+    origin ??= 'program'
+  })
+  try {
+    await pipeline(stdin, into)
+  } catch (error) {
+    // Node closes the stdin of an exited program without emitting an error.
+    const exited = first.child.exitCode !== null || first.child.signalCode !== null
+    if (origin === 'program' || (origin === undefined && exited)) throw new InputRefused('', { cause: error })
+    throw new HoldfastError('PROCESS_FAILED', `the input of ${whole} failed: ${messageOf(error)}`, { object: whole, cause: error })
+  }
+}
+
+// Does not end `stdout`: `superviseChain` does so after all programs have succeeded.
+async function pipeOutput({ stages, stdout, whole }: SupervisedChain): Promise<void> {
+  const from = stages.at(-1)?.child.stdout
+  if (!from) return
+  try {
+    await pipeline(from, stdout, { end: false })
+  } catch (error) {
+    throw new HoldfastError('PROCESS_FAILED', `the output of ${whole} could not be read to its end: ${messageOf(error)}`, {
+      object: whole,
+      cause: error,
+    })
+  }
 }

@@ -1,14 +1,12 @@
 /** Starts a program in its own process group, optionally as another user, and terminates that group. */
-import { type ChildProcess, type StdioOptions, spawn } from 'node:child_process'
-import { existsSync } from 'node:fs'
+import { type ChildProcess, execFileSync, spawn, type StdioOptions } from 'node:child_process'
+import { existsSync, readdirSync, readFileSync } from 'node:fs'
 import { basename } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { type Command, describeCommand } from './command.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { requireProgram } from './find.ts'
-import { isGroupAlive } from './group.ts'
-import { type OsUser, resolveRunAsUser } from './user.ts'
-import { createUsageProbe } from './usage.ts'
+import { type Command, describeCommand, requireProgram } from './command.ts'
+import { createUsageProbe } from './proc.ts'
+import { until } from './wait.ts'
 import { currentWatchdog, progressWatchdog } from './watchdog.ts'
 
 const KILL_AFTER_MS = 10_000
@@ -105,4 +103,127 @@ function spawnFailedError(command: Command): HoldfastError {
     `Cannot run ${describeCommand(command)}: the machine has no free process or file handle, or refuses the program`,
     { object: command.program },
   )
+}
+
+/** True if the process group has a running member. Zombies, which accumulate in a container without init, do not count. */
+export function isGroupAlive(group: number): boolean {
+  if (!groupExists(group)) return false
+  if (process.platform !== 'linux') return true
+  const states = readdirSync('/proc').flatMap((entry) => (/^\d+$/.test(entry) ? (memberState(entry, group) ?? []) : []))
+  // If no member is visible, the members have either just ended or /proc hides them.
+  return states.length === 0 ? groupExists(group) : states.some((state) => state !== 'Z' && state !== 'X')
+}
+
+function groupExists(group: number): boolean {
+  try {
+    return process.kill(-group, 0)
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code !== 'ESRCH'
+  }
+}
+
+/** Returns the state letter of the process, or undefined if it is in another group or cannot be read. */
+function memberState(pid: string, group: number): string | undefined {
+  try {
+    // The process name, in parentheses, may itself contain spaces and parentheses.
+    const stat = readFileSync(`/proc/${pid}/stat`, 'utf8')
+    const [state, , processGroup] = stat.slice(stat.lastIndexOf(')') + 2).split(' ')
+    return Number(processGroup) === group ? state : undefined
+  } catch {
+    return undefined
+  }
+}
+
+export interface TerminateOptions {
+  /** Time between the first signal and SIGKILL. The default is 10 s. */
+  graceMs?: number
+  /** The first signal. The default is SIGTERM. */
+  signal?: NodeJS.Signals
+}
+
+const SIGKILL_TIMEOUT_MS = 10_000
+
+/**
+ * Stops a program and all members of its process group, even if the program itself has already exited. It is idempotent.
+ *
+ * @throws PROCESS_TIMEOUT if a member is still running 10 s after SIGKILL.
+ */
+export async function terminate(launched: LaunchedProgram, { graceMs = 10_000, signal = 'SIGTERM' }: TerminateOptions = {}): Promise<void> {
+  const { pid, command } = launched
+  if (launched.allGone()) return
+  signalGroup(pid, signal)
+  if (await waitForGroupExit(pid, graceMs)) return
+  signalGroup(pid, 'SIGKILL')
+  if (await waitForGroupExit(pid, SIGKILL_TIMEOUT_MS)) return
+  throw new HoldfastError(
+    'PROCESS_TIMEOUT',
+    `${describeCommand(command)} (process group ${pid}) still runs ${SIGKILL_TIMEOUT_MS / 1000} s after SIGKILL`,
+    {
+      object: command.program,
+      next: `see what it waits for: cat /proc/${pid}/stack`,
+    },
+  )
+}
+
+async function waitForGroupExit(group: number, timeoutMs: number): Promise<boolean> {
+  const what = `process group ${group} to end`
+  return until(() => !isGroupAlive(group), { timeoutMs, everyMs: 20, what }).catch(() => !isGroupAlive(group))
+}
+
+function signalGroup(group: number, signal: NodeJS.Signals): void {
+  try {
+    process.kill(-group, signal)
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'ESRCH') throw error
+  }
+}
+
+export interface OsUser {
+  name: string
+  uid: number
+  gid: number
+  home: string
+}
+
+/**
+ * Looks up an operating system user by name.
+ *
+ * @throws CONFIG_INVALID if the user does not exist.
+ */
+export function lookUpOsUser(name: string): OsUser {
+  const line = readPasswdEntry(name) ?? queryGetent(name)
+  const [, , uid, gid, , home] = line?.split(':') ?? []
+  if (uid === undefined || gid === undefined) {
+    throw new HoldfastError('CONFIG_INVALID', `this machine has no operating system user "${name}"`, {
+      object: name,
+      next: `create the user "${name}", or correct osUser in holdfast.yaml`,
+    })
+  }
+  return { name, uid: Number(uid), gid: Number(gid), home: home || '/' }
+}
+
+/**
+ * Returns the user to switch to, or undefined if no name is given, the worker is not root, or the user is root.
+ *
+ * @throws CONFIG_INVALID if the worker is root and the user does not exist.
+ */
+export function resolveRunAsUser(name: string | undefined): OsUser | undefined {
+  if (!name || process.getuid?.() !== 0) return undefined
+  const user = lookUpOsUser(name)
+  return user.uid === 0 ? undefined : user
+}
+
+function readPasswdEntry(name: string): string | undefined {
+  return readFileSync('/etc/passwd', 'utf8')
+    .split('\n')
+    .find((line) => line.startsWith(`${name}:`))
+}
+
+// Users from a directory service such as LDAP are not in /etc/passwd.
+function queryGetent(name: string): string | undefined {
+  try {
+    return execFileSync('getent', ['passwd', '--', name], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'ignore'] }).trim()
+  } catch {
+    return undefined
+  }
 }

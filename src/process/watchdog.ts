@@ -6,6 +6,8 @@
  */
 import { AsyncLocalStorage } from 'node:async_hooks'
 import { randomBytes } from 'node:crypto'
+import { createReadStream, type PathLike } from 'node:fs'
+import { copyFile } from 'node:fs/promises'
 
 /** A program, connection or request that an attempt holds or waits for. */
 export interface WatchedResource {
@@ -212,3 +214,14 @@ export async function unlessAbandoned<T>(work: Promise<T>): Promise<T> {
   signal.addEventListener('abort', onAbort, { once: true })
   return Promise.race([work, promise]).finally(() => signal.removeEventListener('abort', onAbort))
 }
+
+/** Yields the file in chunks of up to 1 MiB. Each chunk counts as progress. */
+export async function* readChunks(path: PathLike, signal?: AbortSignal): AsyncGenerator<Buffer> {
+  for await (const chunk of createReadStream(path, { highWaterMark: 1024 * 1024, signal })) {
+    noteProgress()
+    yield chunk as Buffer
+  }
+}
+
+/** Like `fs.copyFile`. The kernel reports no progress, so the stall timeout is suspended for up to {@link LOCAL_IO_MS}. */
+export const copyLargeFile = (from: PathLike, to: PathLike): Promise<void> => allowSilence(copyFile(from, to), LOCAL_IO_MS)

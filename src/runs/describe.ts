@@ -1,11 +1,12 @@
 /** Reads the state and progress of one run from Temporal and, if a worker answers, from the workflow's query handler. */
-import type { Client, WorkflowHandle } from '@temporalio/client'
+import type { Client, WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { type RunView, viewQuery } from '../contract/messages.ts'
+import { formatBytes } from '../core/duration.ts'
 import { messageOf } from '../core/errors.ts'
+import type { Progress } from '../drivers/driver.ts'
 import { type Failure, failureOf } from './failure.ts'
-import { requireHoldfastRun } from './steer.ts'
-import { readActivityProgress, type ActivityProgress } from './progress.ts'
+import { requireHoldfastRun } from './start.ts'
 
 /** The state of one run. Times are in ISO 8601 format. */
 export interface RunDescription {
@@ -82,4 +83,20 @@ async function queryView({ connection }: Client, handle: WorkflowHandle): Promis
   } catch (error) {
     return { viewProblem: messageOf(error) }
   }
+}
+
+export type ActivityProgress = Partial<Pick<Progress, 'phase' | 'bytes' | 'totalBytes' | 'behind'>>
+
+/** Decodes the progress from the last heartbeat of each pending activity. */
+export function readActivityProgress({ raw }: Pick<WorkflowExecutionDescription, 'raw'>): ActivityProgress[] {
+  return (raw.pendingActivities ?? []).flatMap(({ heartbeatDetails }) => {
+    const data = heartbeatDetails?.payloads?.[0]?.data
+    return data ? [JSON.parse(Buffer.from(data).toString('utf8')) as ActivityProgress] : []
+  })
+}
+
+/** Formats the phase, the processed bytes and the runs that an activity waits behind. */
+export function formatProgress({ phase, bytes: done, totalBytes, behind }: ActivityProgress): string {
+  const amount = done === undefined ? '' : totalBytes ? `${formatBytes(done)} of about ${formatBytes(totalBytes)}` : formatBytes(done)
+  return [phase, amount, behind && `behind ${behind.join(', ')}`].filter(Boolean).join(' ')
 }

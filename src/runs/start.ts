@@ -3,10 +3,11 @@ import { createHash } from 'node:crypto'
 import { type Client, WorkflowExecutionAlreadyStartedError, type WorkflowHandle, WorkflowNotFoundError } from '@temporalio/client'
 import { z } from 'zod'
 import { WORKFLOWS, type WorkflowType } from '../contract/inputs.ts'
+import type { UpdateResponse, UPDATES } from '../contract/messages.ts'
+import { SEARCH_ATTRIBUTES } from '../contract/search-attributes.ts'
 import { CONTROL_QUEUE } from '../contract/vocabulary.ts'
 import { HoldfastError } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
-import { requireSearchAttributes } from './attributes.ts'
 
 /** Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a concurrent second run. */
 const SINGLETON_ID_PREFIXES: Partial<Record<WorkflowType, string>> = {
@@ -109,4 +110,71 @@ async function findIdempotentRun(client: Client, workflowId: string, { key, requ
     object: 'Idempotency-Key',
     next: 'use a new key for each request; use the same key only to repeat a request unchanged',
   })
+}
+
+/** Returns the names of Holdfast's search attributes that the namespace lacks. */
+export async function listMissingSearchAttributes(client: Client): Promise<string[]> {
+  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({ namespace: client.options.namespace })
+  return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
+}
+
+/**
+ * Checks the search attributes before a start, because a run that sets an unregistered attribute stalls without an error. Passes if the
+ * server does not list them.
+ *
+ * @throws NOT_READY if attributes are missing.
+ */
+async function requireSearchAttributes(client: Client): Promise<void> {
+  const missing = await listMissingSearchAttributes(client).catch(() => [])
+  if (missing.length === 0) return
+  const { namespace } = client.options
+  throw new HoldfastError('NOT_READY', `the Temporal namespace "${namespace}" lacks the search attributes ${missing.join(', ')}`, {
+    object: namespace,
+    next: 'holdfast apply',
+  })
+}
+
+/** Sends an update to a run and returns its answer. Throws the workflow's error if it rejects the update. */
+export async function updateRun(client: Client, run: string, update: keyof typeof UPDATES, input: object): Promise<UpdateResponse> {
+  const handle = client.workflow.getHandle(run)
+  requireHoldfastRun((await handle.describe()).type, run)
+  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] })
+}
+
+/**
+ * Requests the cancellation of a run.
+ *
+ * @throws NOT_FOUND if the run has ended or is not a Holdfast run.
+ * @throws INPUT_INVALID for a failover, failback or standby rebuild, which must be aborted with a reason instead.
+ */
+export async function cancelRun(client: Client, run: string): Promise<void> {
+  const handle = client.workflow.getHandle(run)
+  await requireCancellable(handle)
+  await handle.cancel()
+}
+
+/**
+ * Rejects internal lock workflows and workflows of other applications in the namespace.
+ *
+ * @throws NOT_FOUND if `type` is not a public Holdfast workflow.
+ */
+export function requireHoldfastRun(type: string, workflowId: string): void {
+  if (Object.hasOwn(WORKFLOWS, type)) return
+  throw new HoldfastError('NOT_FOUND', `${workflowId} is not a run of Holdfast`, { object: workflowId, next: 'holdfast status' })
+}
+
+async function requireCancellable(handle: WorkflowHandle): Promise<void> {
+  const { workflowId } = handle
+  const { status, type } = await handle.describe()
+  requireHoldfastRun(type, workflowId)
+  if (status.name !== 'RUNNING')
+    throw new HoldfastError('NOT_FOUND', `Cannot change ${workflowId}: it has already ended (${status.name})`, {
+      object: workflowId,
+      next: `holdfast status --run ${quoteShellArg(workflowId)}`,
+    })
+  if (type === 'failover' || type === 'failback' || type === 'rebuildStandby')
+    throw new HoldfastError('INPUT_INVALID', `Cannot cancel a ${type}: it must be aborted, with a reason`, {
+      object: workflowId,
+      next: `holdfast abort ${quoteShellArg(workflowId)} --reason <text>`,
+    })
 }

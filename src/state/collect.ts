@@ -4,19 +4,19 @@
  */
 import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../catalog/concurrent.ts'
-import { listSourceRepositories } from '../config/copies.ts'
+import { listSourceRepositories } from '../config/named.ts'
 import type { Config } from '../config/schema.ts'
 import { HoldfastError, messageOf } from '../core/errors.ts'
+import type { RecoveryWindows } from '../core/planning.ts'
 import { newestFirst } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { assessHealth } from './health.ts'
-import { createWalInspector, type LogDrivers } from './log-gaps.ts'
-import { createKeyedCache } from './memory.ts'
 import { type Overview, buildSourceFacts, type SourceFacts } from './overview.ts'
-import { type CatalogProvider, readRestoreSeconds, type ListingCaches, listRecoveryPoints } from './points.ts'
-import { isSourceUnknown, tolerateUnreachable } from './silent.ts'
+import { type CatalogProvider, type ListingCaches, listRecoveryPoints, readRestoreSeconds } from './points.ts'
+import type { ObservedWindows } from './source-status.ts'
 import { createTemporalInspector, emptyTemporalState } from './temporal.ts'
+import { createKeyedCache } from './watch.ts'
 
 /** The dependencies of {@link createOverviewCollector}. */
 export interface CollectorOptions {
@@ -107,5 +107,80 @@ export function createOverviewCollector({ config, services, client }: CollectorO
       ...(runs.unreachable !== undefined && { temporal: runs.unreachable }),
       ...(!client && { isRepositoryOnly: true }),
     })
+  }
+}
+
+/** Provides the drivers that report the recovery windows of archived WAL. */
+export interface LogDrivers {
+  /** Returns the part of a driver that only reads the repository. */
+  repositoryDriver(source: string): Promise<{ window?(): Promise<RecoveryWindows>; capabilities?: { choices?: readonly string[] } }>
+}
+
+export interface WalInspection {
+  /** The recovery windows by source. Omits sources that archive no WAL or could not be inspected. */
+  seen: Map<string, ObservedWindows>
+  problems: { key: string; message: string }[]
+}
+
+/** Listing an archive takes seconds and gaps rarely change, so results are cached for this long. */
+const WAL_CACHE_MS = 600_000
+
+export function createWalInspector({ repositoryDriver }: LogDrivers, config: Config): (now: number) => Promise<WalInspection> {
+  const cached = createKeyedCache<{ seen?: ObservedWindows; problem?: string }>()
+
+  const inspect = async (source: string, lookedAt: number) => {
+    try {
+      const found = await (await repositoryDriver(source)).window?.()
+      return found ? { seen: { ...found, lookedAt } } : {}
+    } catch (error) {
+      return { problem: messageOf(error) }
+    }
+  }
+
+  return async (now) => {
+    const names = Object.keys(config.sources)
+    const all = await mapConcurrently(names, (source) => cached(source, String(Math.floor(now / WAL_CACHE_MS)), () => inspect(source, now)))
+    return {
+      seen: new Map(all.flatMap(({ seen }, at) => (seen === undefined ? [] : [[names[at] ?? '', seen]]))),
+      problems: all.flatMap(({ problem }, at) => (problem === undefined ? [] : [{ key: names[at] ?? '', message: problem }])),
+    }
+  }
+}
+
+/** The error message of each unreachable repository, by name. */
+export type UnreachableRepositories = ReadonlyMap<string, string>
+
+/** Returns true if all repositories of the source are unreachable. */
+const isSourceUnknown = (config: Config, silent: UnreachableRepositories, source: string): boolean => {
+  const own = config.sources[source]
+  return own !== undefined && listSourceRepositories(own).every((name) => silent.has(name))
+}
+
+/**
+ * Wraps the repositories so that an unreachable repository appears empty and is recorded in `silent`. The other repositories can then still
+ * be reported.
+ */
+function tolerateUnreachable(
+  { catalog, repositoryDriver }: CatalogProvider & LogDrivers,
+  silent: Map<string, string>,
+): CatalogProvider & LogDrivers {
+  return {
+    repositoryDriver,
+    async catalog(name) {
+      const opened = catalog(name)
+      const orEmpty = async <T>(read: (from: Awaited<typeof opened>) => Promise<T>, empty: T): Promise<T> => {
+        try {
+          return await read(await opened)
+        } catch (error) {
+          silent.set(name, messageOf(error))
+          return empty
+        }
+      }
+      return {
+        ...(await opened.catch(() => undefined)),
+        survey: (...asked) => orEmpty((from) => from.survey(...asked), { points: [], problems: [] }),
+        proofsOf: (...asked) => orEmpty((from) => from.proofsOf(...asked), []),
+      } as Awaited<typeof opened>
+    },
   }
 }

@@ -3,15 +3,14 @@ import type { Catalog } from '../catalog/catalog.ts'
 import type { CatalogProblem } from '../catalog/generations.ts'
 import type { PublishedManifest } from '../catalog/manifests.ts'
 import { createListingCache, type ListingCache } from '../catalog/survey.ts'
-import { type ReplicaSettings, listReplicaTargets, selectRepositories, listSourceRepositories } from '../config/copies.ts'
+import { getSourceConfig, listReplicaTargets, listSourceRepositories, type ReplicaSettings, selectRepositories } from '../config/named.ts'
 import type { Config, SourceConfig } from '../config/schema.ts'
 import { longestInterval, parseCalendar } from '../core/calendar.ts'
-import { findReplicaLagStart } from '../core/copies.ts'
+import { FALLBACK_ERROR_CODES, findReplicaLagStart, tryRepositories } from '../core/copies.ts'
 import { parseDurationSeconds } from '../core/duration.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { tryRepositories } from '../core/places.ts'
-import { newestFirst } from '../core/points.ts'
-import { findUnclearedFailures } from '../core/proofs.ts'
+import { diffManifests, type PointDifference } from '../core/point-difference.ts'
+import { findUnclearedFailures, newestFirst } from '../core/points.ts'
 import type { Omission, PointSummary } from '../core/records.ts'
 import { computeRepositoryUsage, type RepositoryUsage } from '../core/repository-fill.ts'
 
@@ -205,4 +204,52 @@ export async function readRestoreSeconds(
   const repository = config.sources[source]?.repository
   const proofs = repository === undefined ? [] : await (await catalog(repository)).proofsOf(source, id)
   return proofs.findLast(({ ok, depth }) => ok && (depth === 'restore' || depth === 'full'))?.seconds
+}
+
+/** Compares the manifests of two recovery points. Reads only the repositories, and falls back to replicas with a warning. */
+export async function diffRecoveryPoints(
+  services: CatalogProvider,
+  config: Config,
+  { source, repository }: { source: string; repository?: string | undefined },
+  [first, second]: readonly [string, string],
+): Promise<PointDifference & { warnings: string[] }> {
+  const read = (id: string) =>
+    readWithReplicaFallback(
+      services,
+      config,
+      { source, repository },
+      async ({ catalog }) => (await catalog.readManifest(source, id)).manifest,
+    )
+  const [from, to] = [await read(first), await read(second)]
+  return { ...diffManifests(from.found, to.found), warnings: [...new Set([...from.warnings, ...to.warnings])] }
+}
+
+export interface FallbackResult<T> {
+  found: T
+  repository: string
+  /** One warning for each repository that failed before `repository` succeeded. */
+  warnings: string[]
+}
+
+/**
+ * Runs `read` on the repositories of a source until one succeeds, or only on `repository` if it is given. Does not need Temporal. If all
+ * fail, throws the first error.
+ */
+export async function readWithReplicaFallback<T>(
+  { catalog }: CatalogProvider,
+  config: Config,
+  { source, repository: named }: { source: string; repository?: string | undefined },
+  read: (place: { catalog: Catalog; repository: string }) => Promise<T>,
+): Promise<FallbackResult<T>> {
+  const { given, failures } = await tryRepositories(
+    selectRepositories(getSourceConfig(config, source), source, named),
+    async (repository) => ({ found: await read({ catalog: await catalog(repository), repository }), repository }),
+    // A recovery point in an archive storage class may be directly readable in a replica.
+    ({ code }) => FALLBACK_ERROR_CODES.includes(code) || code === 'POINT_ARCHIVED',
+  )
+  if (!given) throw failures[0]?.error
+  return {
+    ...given,
+    warnings: failures.map(({ place, error }) => `${place}: ${error.message}; the copy in ${given.repository} is used`),
+  }
 }

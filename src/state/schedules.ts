@@ -1,7 +1,7 @@
 /** Compares the schedules in Temporal with the configuration, and checks that they ran when they were due. */
 import type { Client, ScheduleDescription, ScheduleSummary } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { findLastDueTime } from '../core/last-due.ts'
+import { findLastDueTime } from '../core/calendar.ts'
 import { parseDateRange, parseWeeklyWindow, getWindowState } from '../core/windows.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from '../temporal/plan-schedules.ts'
 

@@ -1,10 +1,8 @@
 /** Computes statistics and alerts for the recovery points of a source. Performs no I/O. */
-import { parseSizeBytes, parseDurationSeconds } from '../core/duration.ts'
+import { formatBytes, parseDurationSeconds, parseSizeBytes } from '../core/duration.ts'
 import type { PointKind } from '../core/ids.ts'
-import { newestFirst } from '../core/points.ts'
-import { findUnclearedFailures } from '../core/proofs.ts'
+import { findUnclearedFailures, newestFirst } from '../core/points.ts'
 import type { PointSummary } from '../core/records.ts'
-import { formatBytes } from '../core/readable.ts'
 import { findUnacceptedShrink, shrinkWarning } from '../core/shrink.ts'
 
 /** Statistics of a source. The field names follow the conventions of other backup systems. */

@@ -16,7 +16,7 @@ import {
   describeWaitingRun,
 } from './groups.ts'
 import { type KeyCheckStatus, findLastKeyCheck } from './key-check.ts'
-import { createKeyedCache } from './memory.ts'
+import { createKeyedCache } from './watch.ts'
 import type { RunListing } from './overview.ts'
 import { inspectQueues, type QueueStatus } from './queues.ts'
 import { inspectSchedules, type ScheduleStatus } from './schedules.ts'

@@ -1,9 +1,18 @@
 /** An in-memory implementation of `Store` for tests. */
 import { Readable } from 'node:stream'
-import { computeCrc32 } from './crc.ts'
-import { validateObjectKey, compareKeys } from './keys.ts'
-import { objectExistsError, objectNotFoundError, uploadNotFoundError, uploadMismatchError } from './problems.ts'
-import type { ObjectInfo, PendingUpload, Store, MultipartUpload } from './store.ts'
+import {
+  compareKeys,
+  computeCrc32,
+  type MultipartUpload,
+  objectExistsError,
+  type ObjectInfo,
+  objectNotFoundError,
+  type PendingUpload,
+  type Store,
+  uploadMismatchError,
+  uploadNotFoundError,
+  validateObjectKey,
+} from './store.ts'
 
 interface MemoryObject {
   body: Buffer

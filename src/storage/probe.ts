@@ -2,8 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { type ErrorCode, HoldfastError, messageOf } from '../core/errors.ts'
 import type { HealthCheckResult } from '../drivers/driver.ts'
-import { computeCrc32 } from './crc.ts'
-import { readObject, type Store } from './store.ts'
+import { computeCrc32, readObject, type Store } from './store.ts'
 
 interface Probe {
   name: string

@@ -2,8 +2,7 @@
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../core/errors.ts'
 import { allowSilence, watchRequest } from '../process/watchdog.ts'
-import { measureStream } from './crc.ts'
-import { type StorageClassOperations, type ObjectInfo, readObject, type Store, type MultipartUpload } from './store.ts'
+import { measureStream, type MultipartUpload, type ObjectInfo, readObject, type StorageClassOperations, type Store } from './store.ts'
 import { type BackoffFactory, createBackoffFactory, type BackoffOptions } from './tries.ts'
 
 /** Extra time allowed for completing an upload, at 10 MB/s. A store may read the whole object again without reporting progress. */

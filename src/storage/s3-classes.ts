@@ -14,7 +14,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { HoldfastError } from '../core/errors.ts'
 import { copyInParts, formatCopySource } from './s3-copy.ts'
-import { parseS3Error } from './s3-errors.ts'
+import { parseS3Error } from './s3-client.ts'
 import { headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
 import type { S3Context } from './s3-upload.ts'
 import type { StorageClassOperations } from './store.ts'

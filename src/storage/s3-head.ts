@@ -1,7 +1,7 @@
 /** Reads the metadata of S3 objects: size, checksum, lock, storage class and retrieval state. */
 import { HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
 import { isArchiveClass } from '../core/storage-classes.ts'
-import { parseS3Error } from './s3-errors.ts'
+import { parseS3Error } from './s3-client.ts'
 import type { S3Context } from './s3-upload.ts'
 import type { ObjectInfo } from './store.ts'
 

@@ -11,11 +11,16 @@ import {
 import { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { HoldfastError, messageOf } from '../core/errors.ts'
-import { computeCrc32 } from './crc.ts'
-import { validateObjectKey } from './keys.ts'
-import { objectExistsError, uploadMismatchError, uploadNotFoundError } from './problems.ts'
-import { parseS3Error } from './s3-errors.ts'
-import type { ObjectInfo, MultipartUpload } from './store.ts'
+import {
+  computeCrc32,
+  type MultipartUpload,
+  objectExistsError,
+  type ObjectInfo,
+  uploadMismatchError,
+  uploadNotFoundError,
+  validateObjectKey,
+} from './store.ts'
+import { parseS3Error } from './s3-client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
 const ABORT_RECHECK_MS = 100

@@ -3,21 +3,18 @@ import { PassThrough, type Readable, Transform } from 'node:stream'
 import {
   DeleteObjectCommand,
   GetObjectCommand,
+  HeadObjectCommand,
+  type HeadObjectCommandOutput,
   ListMultipartUploadsCommand,
   type ListMultipartUploadsCommandOutput,
   ListObjectsV2Command,
   PutObjectCommand,
 } from '@aws-sdk/client-s3'
-import { computeCrc32 } from './crc.ts'
-import { validateObjectKey } from './keys.ts'
 import { createS3StorageClasses } from './s3-classes.ts'
-import { createS3Client, hasUnsignedParts, type S3Options } from './s3-client.ts'
-import { isKeyTaken, isOverwritten } from './s3-create-only.ts'
-import { parseS3Error, toS3StoreError } from './s3-errors.ts'
-import { applyFeatureSettings } from './s3-features.ts'
+import { applyFeatureSettings, createS3Client, hasUnsignedParts, parseS3Error, type S3Options, toS3StoreError } from './s3-client.ts'
 import { toStorageClassField, headS3Object, toObjectInfo, isLocked } from './s3-head.ts'
 import { abortS3Upload, type S3Context, startS3Upload } from './s3-upload.ts'
-import type { ObjectInfo, Store } from './store.ts'
+import { computeCrc32, type ObjectInfo, type Store, validateObjectKey } from './store.ts'
 
 /** The minimum size that S3 requires of every part except the last. */
 const MIN_PART_BYTES = 5 * 1024 * 1024
@@ -154,4 +151,35 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
     if (now && isLocked(now)) return 'locked'
     throw context.problem(error, 'delete', key)
   }
+}
+
+/**
+ * Returns true if an object exists at the key. Returns false without a request if the store is trusted to refuse the write.
+ *
+ * With `isOverwritten`, this emulates create-only writes on stores that ignore `If-None-Match`, such as Garage 2.2. Two writers that pass
+ * this check at the same moment can still both succeed.
+ */
+async function isKeyTaken(context: S3Context, key: string): Promise<boolean> {
+  return context.checksCreateOnly && (await headWithoutChecksum(context, key)) !== undefined
+}
+
+/** Returns true if another writer has replaced the object that was just written with `body`, for which the store returned `etag`. */
+async function isOverwritten(context: S3Context, key: string, body: Buffer, etag: string | undefined): Promise<boolean> {
+  if (!context.checksCreateOnly) return false
+  const found = await headWithoutChecksum(context, key)
+  if (!found || (etag !== undefined && found.ETag === etag)) return false
+  // Proxies can change the form of an ETag, so compare the content to be sure.
+  const { Body } = await context.client.send(new GetObjectCommand({ Bucket: context.bucket, Key: context.full(key) }))
+  return !body.equals((await Body?.transformToByteArray()) ?? Buffer.alloc(0))
+}
+
+/** Sends HEAD without requesting a checksum. A HEAD response has no body, so a store could not explain that it rejects the header. */
+async function headWithoutChecksum(
+  { client, bucket, full, problem }: S3Context,
+  key: string,
+): Promise<HeadObjectCommandOutput | undefined> {
+  return client.send(new HeadObjectCommand({ Bucket: bucket, Key: full(key) })).catch((error: unknown) => {
+    if (parseS3Error(error).status === 404) return undefined
+    throw problem(error, 'write', key)
+  })
 }

@@ -4,6 +4,8 @@
  * test/conformance/store.ts tests every implementation. Implementations do not retry; retrying.ts adds that.
  */
 import type { Readable } from 'node:stream'
+import { crc32 } from 'node:zlib'
+import { HoldfastError } from '../core/errors.ts'
 
 /** Metadata of a stored object. `size` is in bytes. */
 export interface ObjectInfo {
@@ -113,4 +115,100 @@ export async function readObject(store: StoreReader, key: string): Promise<Buffe
   const chunks: Buffer[] = []
   for await (const chunk of await store.get(key)) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks)
+}
+
+export function encodeCrc32(value: number): string {
+  const bytes = Buffer.alloc(4)
+  bytes.writeUInt32BE(value >>> 0)
+  return bytes.toString('base64')
+}
+
+/** Returns the CRC32 in the form that stores use: the big-endian value in base64. */
+export function computeCrc32(bytes: Buffer): string {
+  return encodeCrc32(crc32(bytes))
+}
+
+/** Consumes a stream and returns its size in bytes and its CRC32. */
+export async function measureStream(stream: Readable): Promise<{ size: number; crc32: string }> {
+  let size = 0
+  let value = 0
+  for await (const chunk of stream as AsyncIterable<Buffer>) {
+    size += chunk.length
+    value = crc32(chunk, value)
+  }
+  return { size, crc32: encodeCrc32(value) }
+}
+
+const MAX_KEY_LENGTH = 900
+const MAX_SEGMENT_LENGTH = 250
+
+/**
+ * Checks that a key is valid as an S3 object name, as a file path and as a line of a listing.
+ *
+ * @throws INPUT_INVALID if some store cannot hold the key, or if it would escape the repository's root.
+ */
+export function validateObjectKey(key: string): void {
+  const problem = findKeyProblem(key)
+  if (problem)
+    throw new HoldfastError('INPUT_INVALID', `the object key ${JSON.stringify(key)} ${problem}`, {
+      object: key,
+      next: 'use letters, digits, ".", "_", "-" and single "/"',
+    })
+}
+
+function findKeyProblem(key: string): string | undefined {
+  if (key === '' || key.length > MAX_KEY_LENGTH) return `has ${key.length} characters; 1 to ${MAX_KEY_LENGTH} are possible`
+  if (!/^[\x20-\x7e]+$/.test(key) || key.includes('\\')) return 'has characters other than printable ASCII'
+  const segments = key.split('/')
+  if (segments.some((segment) => segment === '')) return 'has an empty segment'
+  if (segments.some((segment) => segment.startsWith('.'))) return 'has a segment that begins with "."'
+  if (segments.some((segment) => segment.length > MAX_SEGMENT_LENGTH)) return `has a segment of more than ${MAX_SEGMENT_LENGTH} characters`
+  return undefined
+}
+
+/** Compares keys in byte order, as S3 lists them. */
+export function compareKeys(a: string, b: string): number {
+  return a < b ? -1 : a > b ? 1 : 0
+}
+
+export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('NOT_FOUND', `${store} has no object ${key}`, { object: key, cause })
+}
+
+/** Creates the error for an upload that was already completed or aborted. */
+export function uploadNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError(
+    'NOT_FOUND',
+    `Cannot continue the upload of ${key}: ${store} no longer has it, because it was completed or aborted`,
+    {
+      object: key,
+      cause,
+      retryable: true,
+      next: 'start the run again',
+    },
+  )
+}
+
+export function objectExistsError(key: string, cause?: unknown): HoldfastError {
+  return new HoldfastError('STORE_CONFLICT', `Cannot write ${key}: the repository already has an object there; it was kept`, {
+    object: key,
+    cause,
+  })
+}
+
+/** Creates the error for an upload whose stored size or CRC32 differs from the data that was sent. */
+export function uploadMismatchError(
+  key: string,
+  arrived: { size: number; crc32: string | undefined },
+  sent: { size: number; crc32: string },
+): HoldfastError {
+  return new HoldfastError(
+    'INTEGRITY',
+    `${key} arrived damaged in the repository: ${sent.size} bytes with CRC32 ${sent.crc32} were sent, and ${arrived.size} bytes with CRC32 ${arrived.crc32 ?? '?'} arrived`,
+    {
+      object: key,
+      next: 'nothing was published; start the backup again',
+      retryable: true,
+    },
+  )
 }

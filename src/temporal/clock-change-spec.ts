@@ -4,8 +4,7 @@
  */
 import { type CalendarSpec, MONTHS } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
-import { DAYS } from '../core/calendar.ts'
-import { findClockChanges, type MovedRun, findMovedRuns } from '../core/clock-changes.ts'
+import { DAYS, findClockChanges, findMovedRuns, type MovedRun } from '../core/calendar.ts'
 import { type DesiredSchedule, planSchedules, SCHEDULE_PREFIX } from './plan-schedules.ts'
 
 /** The calendar repeats every 28 years, so this range covers every date that a rule like "last Sunday of March" can produce. */

@@ -6,7 +6,7 @@ import { appendFile } from 'node:fs/promises'
 import { text } from 'node:stream/consumers'
 import proto from '@temporalio/proto'
 import { DefaultLogger, type ReplayHistoriesIterable, Runtime, Worker } from '@temporalio/worker'
-import { readBundle } from '../drivers/temporal/read-bundle.ts'
+import { readBundle } from '../drivers/temporal/bundles.ts'
 
 /** The input of this program, as JSON on stdin. `at` is the index of a history in its bundle `file`. */
 export interface ReplayRequest {

@@ -4,8 +4,7 @@ import { mapConcurrently } from '../catalog/concurrent.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/copy-objects.ts'
 import { HoldfastError, isIntegrityError } from '../core/errors.ts'
 import { readObject, type Store } from '../storage/store.ts'
-import { parseWalName, walRecordKey } from './names.ts'
-import { type ReadableWalArchive, walRecordSchema } from './record.ts'
+import { parseWalName, type ReadableWalArchive, walRecordKey, walRecordSchema } from './names.ts'
 
 /** Number of files per batch. Most segments are small, so request latency dominates and they are copied concurrently. */
 const BATCH_SIZE = 64

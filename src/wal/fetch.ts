@@ -3,10 +3,9 @@ import { randomBytes } from 'node:crypto'
 import { open, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { HoldfastError, messageOf } from '../core/errors.ts'
+import { HoldfastError, isIntegrityError, messageOf } from '../core/errors.ts'
 import { createArtifactSource } from '../pipeline/read.ts'
-import { archivePrefix, parseWalName } from './names.ts'
-import { findWalRecord, type ReadableWalArchive, type WalRecord } from './record.ts'
+import { archivePrefix, findWalRecord, parseWalName, type ReadableWalArchive, type WalRecord } from './names.ts'
 
 /** A WAL archive with the identity needed to decrypt its files. */
 export interface FetchableWalArchive extends ReadableWalArchive {
@@ -122,4 +121,37 @@ function toWriteError(destination: string, error: unknown, signal: AbortSignal |
     return new HoldfastError('CANCELLED', `${destination} was not written, because the command was stopped`, { cause: error })
   const code = (error as NodeJS.ErrnoException).code === 'ENOSPC' ? 'SPACE_SHORT' : 'INPUT_INVALID'
   return new HoldfastError(code, `Cannot write ${destination}: ${messageOf(error)}`, { object: destination, cause: error })
+}
+
+export interface WalFallbackResult<T> {
+  found: T
+  /** Set after a fallback: the archive that supplied the result, and the error of the first read. */
+  instead?: { place: FetchableWalArchive; why: string }
+}
+
+/**
+ * Calls `read` on the archive. If the data is damaged or has an invalid signature, it tries each of the archive's repositories until one
+ * returns a value.
+ *
+ * @throws The original error if no repository returns a value.
+ */
+export async function readWalWithFallback<T>(
+  archive: FetchableWalArchive,
+  read: (place: FetchableWalArchive) => Promise<T>,
+): Promise<WalFallbackResult<T>> {
+  try {
+    return { found: await read(archive) }
+  } catch (error) {
+    if (!isIntegrityError(error)) throw error
+    for (const place of (await archive.places?.()) ?? []) {
+      const found = await read(place).catch(ignoreReplicaError)
+      if (found !== undefined) return { found, instead: { place, why: error.message } }
+    }
+    throw error
+  }
+}
+
+/** Ignores every `HoldfastError` except cancellation, so that the next repository is tried. */
+function ignoreReplicaError(error: unknown): undefined {
+  if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
 }

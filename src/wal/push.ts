@@ -1,17 +1,26 @@
 /** Archives one WAL file. It runs once per segment, so keep its imports light. */
 import { randomBytes } from 'node:crypto'
-import type { FileHandle } from 'node:fs/promises'
+import type { Stats } from 'node:fs'
+import { type FileHandle, open } from 'node:fs/promises'
 import { basename } from 'node:path'
+import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { signRecord } from '../catalog/records.ts'
 import type { Signer } from '../catalog/signing.ts'
-import { HoldfastError } from '../core/errors.ts'
+import { HoldfastError, messageOf } from '../core/errors.ts'
 import { VERSION } from '../core/version.ts'
 import { parseHistory } from '../core/wal.ts'
 import { createArtifactSink } from '../pipeline/capture.ts'
 import { type ObjectInfo, readObject, type Store } from '../storage/store.ts'
-import { hashFile, openWalFile, validateWalFileSize, readFileText, isFileUnchanged } from './file.ts'
-import { parseWalName, walFilePrefix, walRecordKey, type WalName } from './names.ts'
-import { findWalRecord, type ReadableWalArchive, type WalRecord, walRecordSchema } from './record.ts'
+import {
+  findWalRecord,
+  parseWalName,
+  type ReadableWalArchive,
+  walFilePrefix,
+  type WalName,
+  type WalRecord,
+  walRecordKey,
+  walRecordSchema,
+} from './names.ts'
 
 export interface WritableWalArchive extends ReadableWalArchive {
   store: Store
@@ -181,4 +190,43 @@ async function listFileObjects({ archive, store }: WritableWalArchive, name: Wal
 
 async function abortPendingUploads({ archive, store }: WritableWalArchive, name: WalName): Promise<void> {
   for await (const upload of store.pendingUploads(walFilePrefix(archive, name))) await store.abortUpload(upload)
+}
+
+async function openWalFile(path: string): Promise<FileHandle> {
+  try {
+    return await open(path)
+  } catch (error) {
+    throw new HoldfastError('INPUT_INVALID', `Cannot read ${path}: ${messageOf(error)}`, {
+      object: path,
+      next: 'give the path that the database passes: %p in archive_command of PostgreSQL, relative to its data directory',
+      cause: error,
+    })
+  }
+}
+
+/**
+ * Returns the size in bytes. Throws INPUT_INVALID unless a segment's size is a power of two from 1 MiB to 1 GiB, so that recovery never
+ * receives a truncated segment.
+ */
+async function validateWalFileSize(file: FileHandle, path: string, { kind }: WalName): Promise<number> {
+  const found = await file.stat()
+  const isSegment = kind === 'segment' || kind === 'partial'
+  const whole = !isSegment || (found.size >= MIB && found.size <= 1024 * MIB && Number.isInteger(Math.log2(found.size)))
+  if (found.isFile() && whole) return found.size
+  const what = found.isFile() ? `is not a whole WAL segment: it has ${found.size} bytes` : 'is not a file'
+  throw new HoldfastError('INPUT_INVALID', `${path} ${what}`, { object: path, next: 'archive whole segments only' })
+}
+
+const isFileUnchanged = (before: Stats, after: Stats): boolean => before.size === after.size && before.mtimeMs === after.mtimeMs
+
+async function readFileText(file: FileHandle): Promise<string> {
+  const chunks: Buffer[] = []
+  for await (const chunk of file.createReadStream({ start: 0, autoClose: false })) chunks.push(chunk as Buffer)
+  return Buffer.concat(chunks).toString('utf8')
+}
+
+async function hashFile(file: FileHandle): Promise<string> {
+  const hasher = new Blake3Hasher()
+  for await (const chunk of file.createReadStream({ start: 0, autoClose: false, highWaterMark: MIB })) hasher.update(chunk as Buffer)
+  return hasher.digest('hex')
 }

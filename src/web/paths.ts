@@ -10,3 +10,6 @@ export const runPagePath = (run: string): string => `/runs/${encodeURIComponent(
 
 /** Returns the path of a run in the API. */
 export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
+
+/** The default port of the web server. */
+export const DEFAULT_WEB_PORT = 8600

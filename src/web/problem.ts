@@ -1,8 +1,11 @@
 /** Converts errors to HTTP responses: RFC 9457 problem details for the API, and error pages for browsers. */
 import type { FastifyError } from 'fastify'
 import { hasZodFastifySchemaValidationErrors } from 'fastify-type-provider-zod'
+import { html } from 'ghtml'
+import type { Principal } from '../access/tokens.ts'
 import { EXIT, HoldfastError } from '../core/errors.ts'
 import { type Failure, failureOf } from '../runs/failure.ts'
+import { commandSnippet, currentTimestamp, renderPage } from './pages/parts.ts'
 
 /** An RFC 9457 problem document, extended with Holdfast's error code and hint. */
 export interface HttpProblem extends Omit<Failure, 'exitCode'> {
@@ -60,4 +63,11 @@ const TITLES: Record<number, string> = {
   413: 'The request is too large',
   429: 'Too many requests',
   503: 'A server cannot be reached',
+}
+
+/** Renders an error as an HTML page. */
+export function problemPage({ title, message, next, code }: HttpProblem, person: Principal | undefined): string {
+  const main = html`<h1>${title}</h1><p>${message}</p><p>Next: !${next.startsWith('holdfast ') ? commandSnippet(next) : html`${next}`}</p>
+<p class="quiet">${code}. <a href="/">All sources</a></p>`
+  return renderPage({ title, at: currentTimestamp(), person }, main)
 }

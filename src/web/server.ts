@@ -3,19 +3,19 @@ import { readFile } from 'node:fs/promises'
 import cookie from '@fastify/cookie'
 import formbody from '@fastify/formbody'
 import rateLimit from '@fastify/rate-limit'
+import { toNodeHandler } from '@modelcontextprotocol/node'
+import { createMcpHandler } from '@modelcontextprotocol/server'
 import type { Client } from '@temporalio/client'
 import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
 import type { Config } from '../config/schema.ts'
+import { createMcpServer } from '../mcp/server.ts'
 import type { CollectorOptions } from '../state/collect.ts'
 import type { Overview } from '../state/overview.ts'
 import type { RefreshingCache } from '../state/watch.ts'
-import { addFormRoutes } from './actions.ts'
 import { addApi } from './api/main.ts'
-import { addMcpRoute } from './mcp.ts'
 import { renderMetrics } from './metrics.ts'
-import { addPageRoutes } from './pages.ts'
-import { problemPage } from './pages/problem.ts'
-import { toHttpProblem } from './problem.ts'
+import { addFormRoutes, addPageRoutes } from './pages.ts'
+import { problemPage, toHttpProblem } from './problem.ts'
 import { addAuthentication } from './sign-in.ts'
 
 /** The dependencies of the route handlers. */
@@ -83,4 +83,15 @@ function sendError(error: unknown, { headers, url, person }: FastifyRequest, rep
   if (!url.startsWith('/api/') && headers.accept?.includes('text/html'))
     return reply.type('text/html; charset=utf-8').send(problemPage(problem, person))
   return reply.type('application/problem+json').send(JSON.stringify(problem))
+}
+
+/** Serves MCP over HTTP at /mcp. Every caller is treated as an agent, with the role of its token. */
+function addMcpRoute(server: FastifyInstance, { config, services, client, state }: WebContext): void {
+  server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
+    const agent = { ...person, agent: true } as const
+    const parts = { config, services, client, overview: () => state.read(), person: agent, pageUrl: `${protocol}://${host}` }
+    reply.hijack()
+    // Create a server per request, so that agents share no state.
+    await toNodeHandler(createMcpHandler(() => createMcpServer(parts)))(raw, reply.raw, body)
+  })
 }

@@ -2,13 +2,15 @@
 import { timingSafeEqual } from 'node:crypto'
 import '@fastify/cookie'
 import type { FastifyInstance, FastifyRequest } from 'fastify'
+import { html } from 'ghtml'
 import { requireRole } from '../access/roles.ts'
 import { authenticateToken, type Principal, readTokens, TOKEN_PATTERN } from '../access/tokens.ts'
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../config/secrets.ts'
 import type { Role } from '../contract/vocabulary.ts'
 import { HoldfastError } from '../core/errors.ts'
-import { signInPage } from './pages/sign-in.ts'
+import { inputField } from './pages/forms.ts'
+import { currentTimestamp, renderPage } from './pages/parts.ts'
 
 declare module 'fastify' {
   interface FastifyContextConfig {
@@ -125,4 +127,13 @@ function refuseCrossSiteRequest({ method, headers }: FastifyRequest): void {
       : site !== 'same-origin' && site !== 'none'
   if (isCrossSite)
     throw new HoldfastError('PERMISSION_DENIED', 'Another site sent this request', { next: 'open the page of Holdfast and act there' })
+}
+
+/** Renders the sign-in form. `next` is the path to open after a successful sign-in. */
+function signInPage({ next, refused = false }: { next: string; refused?: boolean }): string {
+  const main = html`<h1>Sign in</h1>!${refused ? html`<p class="problem" role="alert">This token is not valid. It may have been revoked, or has ended.</p>` : ''}
+<form class="card" method="post" action="/sign-in"><input type="hidden" name="next" value="${next}">
+!${inputField('token', 'Token', { type: 'password', required: true, hint: 'An administrator makes one with: holdfast token create --name ana --role operator' })}
+<button>Sign in</button></form>`
+  return renderPage({ title: 'Sign in', at: currentTimestamp() }, main)
 }

@@ -1,8 +1,7 @@
 /** What src/storage/store.ts promises, as tests: every store passes all of them. */
 import { randomBytes } from 'node:crypto'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { computeCrc32, measureStream } from '../../src/storage/crc.ts'
-import { type ObjectInfo, readObject, type Store, type MultipartUpload } from '../../src/storage/store.ts'
+import { computeCrc32, measureStream, type MultipartUpload, type ObjectInfo, readObject, type Store } from '../../src/storage/store.ts'
 import { probeStore } from '../../src/storage/probe.ts'
 
 export interface StoreUnderTest {

@@ -11,7 +11,7 @@ import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { listKeys, putObject, SHOP_BUCKET } from '../../scripts/sources/bucket.ts'
 import type { Manifest } from '../../src/core/records.ts'
 import type { SourceDriver, UserDefinedCheck } from '../../src/drivers/driver.ts'
-import { keyToPath } from '../../src/drivers/bucket/places.ts'
+import { keyToPath } from '../../src/drivers/bucket/restore.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import { type Bench, openBench } from '../support/bucket.ts'
 

@@ -8,7 +8,7 @@ import { runLedger, ledgerCommands, ledgerContents, TOKEN } from '../../scripts/
 import type { Manifest } from '../../src/core/records.ts'
 import { commandSource } from '../../src/drivers/command/config.ts'
 import { createCommandDriver } from '../../src/drivers/command/index.ts'
-import { parseTapOutput, parseCounts } from '../../src/drivers/command/lines.ts'
+import { parseTapOutput, parseCounts } from '../../src/drivers/command/call.ts'
 import type { InPlaceRestore, SourceDriver, RestoredInstance } from '../../src/drivers/driver.ts'
 import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { createMemoryStore } from '../../src/storage/memory.ts'

@@ -6,7 +6,7 @@ import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import type { RestoredInstance } from '../../src/drivers/driver.ts'
 import { filesSource, type FilesSourceConfig } from '../../src/drivers/files/config.ts'
 import { createFilesDriver } from '../../src/drivers/files/index.ts'
-import { getTreePath } from '../../src/drivers/files/scratch.ts'
+import { getTreePath } from '../../src/drivers/files/fill.ts'
 import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { run } from '../../src/process/run.ts'
 import {

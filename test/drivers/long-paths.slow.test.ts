@@ -4,7 +4,7 @@ import { lstat, rm, symlink } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterEach, beforeEach, expect, it, onTestFinished } from 'vitest'
 import { POSTGRES_BIN, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
-import { shortPath } from '../../src/drivers/common/short-path.ts'
+import { shortPath } from '../../src/drivers/common/own-folder.ts'
 import { withClient } from '../../src/drivers/postgres-common/connect.ts'
 import {
   destroyInstance,
@@ -14,7 +14,7 @@ import {
   startInstance,
   stopInstance,
 } from '../../src/drivers/postgres-common/instance.ts'
-import { makeScratch, resumeScratch, startScratch, withScratch } from '../../src/drivers/redis/scratch.ts'
+import { makeScratch, resumeScratch, startScratch, withScratch } from '../../src/drivers/redis/restore.ts'
 import { run } from '../../src/process/run.ts'
 import { REDIS_PROGRAMS } from '../support/redis.ts'
 

@@ -5,7 +5,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Artifact, Manifest } from '../../src/core/records.ts'
 import { formatPointId } from '../../src/core/ids.ts'
 import type { ArtifactSource } from '../../src/drivers/driver.ts'
-import { findReusablePieces } from '../../src/drivers/postgres-logical/pieces.ts'
+import { findReusablePieces } from '../../src/drivers/postgres-logical/cut.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,

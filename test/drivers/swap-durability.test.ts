@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { join, relative } from 'node:path'
 import { afterEach, beforeEach, expect, it, vi } from 'vitest'
 import { writeSwapJournal } from '../../src/drivers/files/target.ts'
-import { swapStore } from '../../src/drivers/rocksdb/swap.ts'
+import { swapStore } from '../../src/drivers/rocksdb/live.ts'
 import { writeJournal } from '../../src/drivers/vault/scratch.ts'
 
 let dir: string

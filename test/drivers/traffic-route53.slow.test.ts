@@ -16,7 +16,7 @@ import { freePort } from '../../scripts/toolbox/ports.ts'
 import type { Route53Config } from '../../src/config/schema.ts'
 import { HoldfastError } from '../../src/core/errors.ts'
 import { createDnsProvider, type DnsRecordState } from '../../src/failover/traffic/index.ts'
-import { startDaemon } from '../../src/process/daemon.ts'
+import { startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
 const EAST = { site: 'east', address: '10.0.0.2' }

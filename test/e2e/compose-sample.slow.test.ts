@@ -9,8 +9,7 @@ import { freePortOn } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../../scripts/toolbox/s3.ts'
 import { parseConfig } from '../../src/config/load.ts'
-import { type Daemon, startDaemon } from '../../src/process/daemon.ts'
-import { run } from '../../src/process/run.ts'
+import { type Daemon, run, startDaemon } from '../../src/process/run.ts'
 import { until } from '../../src/process/wait.ts'
 
 const SITE = fileURLToPath(new URL('../../scripts/compose/site.ts', import.meta.url))

@@ -1,12 +1,10 @@
 /** A catalogue with keys of its own, and points to put into it. */
 import { createCatalog, type Catalog } from '../../src/catalog/catalog.ts'
-import { blake3Hex } from '../../src/catalog/canonical.ts'
+import { blake3Hex, createSigner, createVerifier, generateSigningKey } from '../../src/catalog/signing.ts'
 import { dataPrefix } from '../../src/catalog/keys.ts'
-import { createSigner, createVerifier, generateSigningKey } from '../../src/catalog/signing.ts'
 import { parsePointId } from '../../src/core/ids.ts'
 import type { Artifact, Manifest, VerificationRecord } from '../../src/core/records.ts'
-import { computeCrc32 } from '../../src/storage/crc.ts'
-import type { Store } from '../../src/storage/store.ts'
+import { computeCrc32, type Store } from '../../src/storage/store.ts'
 
 export const SIGNING = { keyId: 'test-key', ...generateSigningKey() }
 const STRANGER = { keyId: 'test-key', ...generateSigningKey() }

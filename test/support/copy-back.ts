@@ -3,8 +3,7 @@ import { randomUUID } from 'node:crypto'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { type CopyTablesOptions, copyTablesBack } from '../../src/copy-back/copy-back.ts'
-import { previewTables } from '../../src/copy-back/preview.ts'
+import { copyTablesBack, type CopyTablesOptions, previewTables } from '../../src/copy-back/copy-back.ts'
 
 export let cluster: Cluster
 

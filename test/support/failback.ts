@@ -7,7 +7,7 @@ import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair
 import { POSTGRES_BIN, formatPostgresSettings } from '../../scripts/toolbox/postgres.ts'
 import { fenceSite } from '../../src/failover/database/fence.ts'
 import { promoteStandby } from '../../src/failover/database/promote.ts'
-import { readPidFile } from '../../src/failover/database/shared-memory.ts'
+import { readPidFile } from '../../src/failover/database/stop.ts'
 import type { RewindRequest } from '../../src/failover/database/rewind.ts'
 import type { Site } from '../../src/failover/database/site.ts'
 import { until } from '../../src/process/wait.ts'

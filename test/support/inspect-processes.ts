@@ -1,9 +1,8 @@
 /** Prints the result of one process or file inspection as JSON. Tests run it with fewer privileges: `inspect-processes.ts WHAT PATH [UID]`. */
-import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/holders.ts'
+import { findLockHolders as storeHolders } from '../../src/drivers/rocksdb/files.ts'
 import { isStartBlocked } from '../../src/failover/database/control-data.ts'
-import { listLockHolders as lockHolders } from '../../src/failover/database/lock-holders.ts'
-import { processesIn } from '../../src/process/in-folder.ts'
-import { stopMarked } from '../../src/process/marked.ts'
+import { listLockHolders as lockHolders } from '../../src/failover/database/epoch.ts'
+import { processesIn, stopMarked } from '../../src/process/in-folder.ts'
 
 const [what = '', path = '', uid] = process.argv.slice(2)
 const INSPECTIONS: Record<string, () => Promise<unknown>> = {

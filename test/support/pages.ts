@@ -4,7 +4,7 @@ import type { Services } from '../../activities/services.ts'
 import { configSchema } from '../../src/config/schema.ts'
 import { createDriver } from '../../src/drivers/raft-cluster/index.ts'
 import { createFolderStore } from '../../src/storage/folder.ts'
-import { openWalArchive } from '../../workers/open-archive.ts'
+import { openWalArchive } from '../../workers/services.ts'
 import { catalogOn, SIGNING } from './catalog.ts'
 
 /** Folders, which a test makes: of its points, of its log, and two for copies. */

@@ -2,7 +2,7 @@
 import { QdrantClient } from '@qdrant/js-client-rest'
 import { type QdrantSourceConfig, qdrantSource } from '../../src/drivers/qdrant/config.ts'
 import { createDriver } from '../../src/drivers/qdrant/index.ts'
-import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/canonical.ts'
+import { canonicalJson, normalizePoint } from '../../src/drivers/qdrant/scroll.ts'
 import type { SourceDriver } from '../../src/drivers/driver.ts'
 
 export const clientOf = (url: string, apiKey?: string): QdrantClient =>

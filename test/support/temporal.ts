@@ -7,11 +7,16 @@ import { openTemporalSample, type TemporalSample } from '../../scripts/sources/t
 import type { Manifest } from '../../src/core/records.ts'
 import { requireManifestPart } from '../../src/drivers/common/part.ts'
 import type { ArtifactSource, SourceDriver } from '../../src/drivers/driver.ts'
-import type { BundleLimits } from '../../src/drivers/temporal/bundles.ts'
+import {
+  type BundleIndexLine,
+  type BundleLimits,
+  getHistoryCoverage,
+  historiesPath,
+  indexPart,
+  readIndexLines,
+} from '../../src/drivers/temporal/bundles.ts'
 import { temporalSource } from '../../src/drivers/temporal/config.ts'
 import { createTemporalDriver } from '../../src/drivers/temporal/index.ts'
-import { historiesPath, readIndexLines } from '../../src/drivers/temporal/read-bundle.ts'
-import { getHistoryCoverage, type BundleIndexLine, indexPart } from '../../src/drivers/temporal/records.ts'
 import { createArtifactSource } from '../../src/pipeline/read.ts'
 import { nextRequest, openRepository, type Repository, takePoint } from '../conformance/driver.ts'
 

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { bandwidthSchema } from '../../src/config/schema/limits.ts'
-import { createLimits, createBandwidthSchedule } from '../../workers/limits.ts'
+import { createLimits, createBandwidthSchedule } from '../../workers/services.ts'
 
 it('the bandwidth is that of the first window that fits the moment, else the general one, else none', () => {
   let now = new Date('2026-11-20T12:00:00Z')

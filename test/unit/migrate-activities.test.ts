@@ -6,7 +6,7 @@ import { spawn } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { createMigrateActivities } from '../../activities/migrate.ts'
 import type { Services } from '../../activities/services.ts'
-import { markerEnv, stopMarked } from '../../src/process/marked.ts'
+import { markerEnv, stopMarked } from '../../src/process/in-folder.ts'
 import { inActivity } from '../support/activity.ts'
 
 let dir: string

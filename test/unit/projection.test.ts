@@ -2,7 +2,7 @@
 import { createServer, type Server } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { afterEach, beforeEach, expect, it } from 'vitest'
-import { rebuildProjection } from '../../src/applications/projection.ts'
+import { rebuildProjection } from '../../src/applications/application.ts'
 import { projectionSchema } from '../../src/config/schema.ts'
 
 interface Asked {

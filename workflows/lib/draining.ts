@@ -1,7 +1,7 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
 import type { DrainSummary, FailoverReport, FenceSummary, FailoverPlan, PromoteSummary } from '../../src/contract/failover.ts'
-import { activitiesOnHost } from './hosts.ts'
+import { activitiesOnHost } from './options.ts'
 import type { StepRunner } from './steps.ts'
 import type { ProgressReporter } from './view.ts'
 

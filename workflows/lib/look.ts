@@ -1,6 +1,6 @@
 /** Inspects both sites of a failover group through their own workers, and builds a plan from the results. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
-import type { HostActivities } from '../../activities/host.ts'
+import type { HostActivities } from '../../activities/switch-site.ts'
 import type { FailoverActivities } from '../../activities/pair.ts'
 import type { FailoverMode, FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { rootFailure } from './failure.ts'

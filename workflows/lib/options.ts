@@ -1,5 +1,6 @@
 /** Defines the task queues, timeouts and retry policies of activities. */
-import { ActivityCancellationType, type ActivityOptions } from '@temporalio/workflow'
+import { ActivityCancellationType, type ActivityOptions, proxyActivities } from '@temporalio/workflow'
+import type { HostActivities } from '../../activities/switch-site.ts'
 import { CONTROL_QUEUE, DATA_QUEUE, hostQueue, PRIORITY, type OperationKind } from '../../src/contract/vocabulary.ts'
 
 /** Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL. */
@@ -62,3 +63,7 @@ export const rollbackOptions = (host: string | undefined): ActivityOptions =>
     : { ...ROLLBACK_OPTIONS, taskQueue: DATA_QUEUE }
 /** Limits a cleanup to six minutes, so that an unreachable source or repository cannot keep a failed run and its locks open forever. */
 export const withCleanupDeadline = (options: ActivityOptions): ActivityOptions => ({ ...options, scheduleToCloseTimeout: '6m' })
+
+/** Returns a proxy for the failover activities that run on one host's task queue. */
+export const activitiesOnHost = (host: string, timeout?: Parameters<typeof hostOptions>[1]) =>
+  proxyActivities<HostActivities>(hostOptions(host, timeout))

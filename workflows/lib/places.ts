@@ -1,7 +1,7 @@
 /** Retries an operation on a replica when a repository cannot provide an intact recovery point. */
 import { isCancellation, proxyActivities } from '@temporalio/workflow'
 import type { VerifyActivities } from '../../activities/proof.ts'
-import { FALLBACK_ERROR_CODES } from '../../src/core/places.ts'
+import { FALLBACK_ERROR_CODES } from '../../src/core/copies.ts'
 import { workflowFailure, unwrapFailure } from './failure.ts'
 import { CONTROL_OPTIONS } from './options.ts'
 

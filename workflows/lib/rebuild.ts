@@ -1,9 +1,9 @@
 /**
  * Turns a fenced site into a streaming standby: by rejoining after a clean switchover, or by exporting its lost writes and rebuilding it.
  */
-import type { LostWrites, FailoverPlan, StandbyReport } from '../../src/contract/failover.ts'
+import type { FailoverPlan, LostWrites, StandbyReport } from '../../src/contract/failover.ts'
 import { workflowFailure, rootFailure } from './failure.ts'
-import { activitiesOnHost } from './hosts.ts'
+import { activitiesOnHost } from './options.ts'
 import type { StepRunner } from './steps.ts'
 import type { ProgressReporter } from './view.ts'
 
@@ -99,4 +99,31 @@ export async function removeOldData({ group, to: site, toHost }: FailoverPlan, r
     say: (r) => (r?.kept === undefined ? 'removed' : `${r.kept} is kept, because not all of it was exported`),
   })
   return left?.kept
+}
+
+export interface RejoinOptions {
+  plan: FailoverPlan
+  run: StepRunner
+  view: ProgressReporter
+}
+
+/** Makes the demoted site a standby after a clean switchover, which needs no rewind. Returns true once it streams. */
+export async function rejoinAsStandby({ plan, run, view }: RejoinOptions): Promise<boolean> {
+  const { group, from: site, fromHost: host, to: primary, toHost: primaryHost, epoch } = plan
+  view.phase('rejoin')
+  const standbyActivities = activitiesOnHost(host, { close: '10m' })
+  const primaryActivities = activitiesOnHost(primaryHost, { close: '10m' })
+  const lostWhenSkipped = 'the failover group has no standby'
+  await run({
+    name: `rejoin ${site}`,
+    lostWhenSkipped,
+    act: () => standbyActivities.rejoinStandby.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }]),
+  })
+  const streaming = await run<{ streaming: boolean; slot: string }>({
+    name: `awaitStreaming ${site}`,
+    lostWhenSkipped,
+    act: () => primaryActivities.awaitStreaming.executeWithOptions({ summary: site }, [{ group, site, primary, epoch }]),
+    say: (r) => `slot ${r.slot}`,
+  })
+  return streaming?.streaming ?? false
 }

@@ -15,8 +15,7 @@ import {
 import { archiveInheritedWal, archiveRemainingWal, awaitStreamedWal, type DrainContext, drainWal, describeDataLoss } from './draining.ts'
 import { type FenceContext, fenceOldPrimarySite, rollBackFence } from './fencing.ts'
 import { rootFailure } from './failure.ts'
-import { activitiesOnHost } from './hosts.ts'
-import { CONTROL_OPTIONS } from './options.ts'
+import { activitiesOnHost, CONTROL_OPTIONS } from './options.ts'
 import type { Saga } from './saga.ts'
 
 const failoverActivities = proxyActivities<FailoverActivities>(CONTROL_OPTIONS)

@@ -1,17 +1,22 @@
 /** Implements the commands that run scheduled work on demand: `backup`, `verify`, `prune` and `copy`. */
 import type { Command } from 'commander'
-import { omissionLines } from '../../core/omissions.ts'
-import type { BackupResult, VerificationResult } from '../../contract/results.ts'
+import { getSourceConfig } from '../../config/named.ts'
+import type { BackupResult, CopyReport, PruneSummary, RetentionReport, VerificationResult } from '../../contract/results.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/vocabulary.ts'
+import { formatBytes, plural } from '../../core/duration.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { collectRepeated, type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
-import { formatBytes } from '../../core/readable.ts'
+import type { LogPrunePlan } from '../../core/log.ts'
+import { omissionLines } from '../../core/omissions.ts'
+import { getDepthRank, newestFirst } from '../../core/points.ts'
+import type { PointSummary, VerificationDepth } from '../../core/records.ts'
 import { doubleQuote } from '../../core/shell.ts'
-import type { ActionWrapper } from '../program.ts'
-import { formatPruned, formatRetentionReport } from '../retention-report.ts'
+import { findArchiveClass } from '../../core/storage-classes.ts'
+import { failureOf } from '../../runs/failure.ts'
 import { validateWorkflowInput } from '../../runs/start.ts'
-import { runWorkflow } from '../run-workflow.ts'
-import { verifyUnverifiedPoints } from '../verify-unproved.ts'
+import { listRecoveryPoints } from '../../state/points.ts'
+import { collectRepeated, type CommandContext, DETACH_OPTION, RETRIEVE_OPTION, withServices } from '../context.ts'
+import { Detached, runWorkflow } from '../follow.ts'
+import type { ActionWrapper } from '../program.ts'
 
 interface BackupCommandOptions {
   kind: string
@@ -138,3 +143,162 @@ function formatVerificationResult(source: string, result: VerificationResult): s
       : []),
   ]
 }
+
+/** Registers `copy`, which replicates missing recovery points to the other repositories of a source. */
+export function addCopyCommand(program: Command, action: ActionWrapper): void {
+  program
+    .command('copy <source>')
+    .description('copy missing recovery points to the other repositories of a source')
+    .option('--to <repository>', 'copy only to this repository')
+    .option(...RETRIEVE_OPTION)
+    .option(...DETACH_OPTION)
+    .action(
+      action(async (context, source: string, { to, retrieve: thaw, detach }: { to?: string; retrieve: boolean; detach: boolean }) => {
+        const { workflowId, result } = await runWorkflow(context, 'copyPoints', { source, to, ...(thaw && { thaw }) }, { detach })
+        context.output.result(result ?? { workflowId }, result ? formatCopyReport(result) : [workflowId])
+      }),
+    )
+}
+
+function formatCopyReport({ copies, warnings }: CopyReport): string[] {
+  return [
+    ...copies.flatMap(({ to, copied, bytes: sent, proved, passedOver, unnamed = 0, logs = [], pruned }) => [
+      `${to}: ${copied.length} copied, ${formatBytes(sent)}, ${proved} verified there`,
+      ...copied.map((id) => `  copied ${id}`),
+      ...logs.map(({ archive, segments, bytes: size }) => `  log    ${archive}: ${segments} segments, ${formatBytes(size)}`),
+      ...passedOver.map(({ id, why }) => `  skipped ${id}  ${why}`),
+      ...(unnamed > 0 ? [`  skipped ${unnamed} more`] : []),
+      ...formatPruned(pruned),
+    ]),
+    ...warnings.map((warning) => `warning: ${warning}`),
+  ]
+}
+
+export function formatRetentionReport(report: RetentionReport, dryRun: boolean): string[] {
+  return [
+    `${report.source}${report.repository ? ` in ${report.repository}` : ''}: ${report.keep.length} kept, ${report.delete.length} ${dryRun ? 'would be deleted' : 'deleted'}`,
+    ...(report.failed ?? []).map(
+      (id) =>
+        `  FAILED ${id}  its verification: nothing is deleted until a newer one passes: holdfast backup ${report.source} --verify full`,
+    ),
+    ...report.keep.map(({ id, reasons }) => `  keep   ${id}  ${reasons.join(', ')}`),
+    ...report.delete.map(({ id, reason }) => `  delete ${id}  ${reason}`),
+    ...report.locked.map((id) => `  locked ${id}`),
+    ...report.held.map((id) => `  held   ${id}`),
+    ...(report.needed ?? []).map(
+      ({ id, by }) => `  needed ${id}  by ${by.join(', ')}, which Holdfast did not take. To delete one: pgbackrest expire --set=…`,
+    ),
+    ...(report.move ?? []).map(({ id, storageClass }) => `  ${dryRun ? 'move  ' : 'moved '} ${id}  to ${storageClass}`),
+    ...(report.stay ?? []).map(({ id, why }) => `  stays  ${id}  not moved to the archive storage class: ${why}`),
+    ...(report.moved ? formatMovedObjects(report.moved) : []),
+    ...(report.archive ? [formatWalPruning(report.archive, dryRun)] : []),
+    ...(report.logs ?? []).map((log) => formatLogPruning(log, dryRun)),
+  ]
+}
+
+/** Returns one line per deleted recovery point, and one for deleted WAL or log segments. */
+function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
+  return pruned.flatMap(({ repository, recoveryPoints, segments }) => {
+    const place = repository === undefined ? '' : ` in ${repository}`
+    const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${place}: ${reason}`)
+    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'log segment')}${place}`] : lines
+  })
+}
+
+function formatMovedObjects({ objects, bytes: size, locked, unlike }: NonNullable<RetentionReport['moved']>): string[] {
+  const stay = locked > 0 ? `; ${locked} objects are moved when their lock ends` : ''
+  const left = unlike
+    ? [`  left   ${unlike.objects} objects that differ from what was stored; verify their recovery points: ${unlike.first}`]
+    : []
+  return [`  moved  ${objects} objects, ${formatBytes(size)}${stay}`, ...left]
+}
+
+function formatWalPruning({ segments, bytes: size, left }: NonNullable<RetentionReport['archive']>, dryRun: boolean): string {
+  if (left !== undefined) return `  WAL    nothing deleted: ${left}`
+  return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
+}
+
+function formatLogPruning(log: LogPrunePlan, dryRun: boolean): string {
+  const { archive, keep, segments, bytes: size, first, last, needed, left, locked } = log
+  if (left !== undefined) return `  log    ${archive}: nothing deleted: ${left}`
+  const which = first && last ? `, ${first} to ${last}` : ''
+  const stay = needed ? `; ${needed.segments} more are older than ${keep}, but ${needed.by} needs them` : ''
+  const gone =
+    locked === undefined
+      ? `${dryRun ? 'would be deleted unless locked' : 'deleted'}${which}`
+      : `LOCKED at ${locked}, so only older ones were deleted`
+  return `  log    ${archive}: ${segments} segments, ${formatBytes(size)}, ${gone}${stay}`
+}
+
+interface BulkVerifyOptions {
+  source: string
+  depth: string
+  /** If set, verifies the replicas in this repository. */
+  repository?: string | undefined
+  /** If true, also retrieves and verifies recovery points in an archive storage class, waiting for each retrieval. */
+  thaw: boolean
+}
+interface VerifiedPoint {
+  id: string
+  depth: string
+  passed: number
+  assertions: number
+  warnings?: string[]
+}
+
+/**
+ * Verifies every unverified recovery point of a source, newest first, and returns the exit code. A failed verification does not stop the
+ * others, but an unreachable Temporal server or Ctrl-C does.
+ */
+export async function verifyUnverifiedPoints(
+  context: CommandContext,
+  options: BulkVerifyOptions,
+  verifyPoint: (id: string) => Promise<VerifiedPoint>,
+): Promise<number> {
+  const { source, depth } = options
+  const { points, problems } = await listPointsToVerify(context, options)
+  const unverified = points.filter((point) => !isVerifiedAtDepth(point, depth as VerificationDepth)).sort(newestFirst)
+  const archived =
+    options.thaw || depth === 'list' ? [] : unverified.filter((point) => findArchiveClass(point, points) !== undefined).map(({ id }) => id)
+  const proved: VerifiedPoint[] = []
+  const failed: { id: string; code: string; message: string; next: string }[] = []
+  let exitCode: number = EXIT.ok
+  for (const { id } of unverified) {
+    if (archived.includes(id)) continue
+    try {
+      proved.push(await verifyPoint(id))
+    } catch (error) {
+      const { code, message, next, exitCode: pointExitCode } = failureOf(error)
+      if (error instanceof Detached || code === 'TEMPORAL_UNREACHABLE') throw error
+      failed.push({ id, code, message, next })
+      // A failed verification takes precedence over a verification that could not run.
+      exitCode = [exitCode, pointExitCode].includes(EXIT.integrity) ? EXIT.integrity : exitCode || pointExitCode
+    }
+  }
+  context.output.result({ source, depth, points: points.length, proved, failed, archived, problems }, [
+    ...proved.flatMap(({ id, passed, assertions, warnings = [] }) => [
+      `${id}: ${passed} of ${assertions} checks passed (${depth})`,
+      ...warnings.map((warning) => `  warning: ${warning}`),
+    ]),
+    ...failed.map(({ id, code, message }) => `FAILED ${id}: ${code}: ${message}`),
+    ...archived.map((id) => `Skipped ${id}: it is in an archive storage class. To retrieve it, add --retrieve`),
+    ...problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`),
+    `${source}: ${points.length} recovery points; ${points.length - unverified.length} were verified before, ${proved.length} now, ${failed.length} failed`,
+  ])
+  return exitCode || (archived.length + problems.length > 0 ? EXIT.degraded : EXIT.ok)
+}
+
+function listPointsToVerify(context: CommandContext, { source, repository }: BulkVerifyOptions) {
+  return withServices(context, async (services, config) => {
+    getSourceConfig(config, source)
+    if (repository === undefined) return listRecoveryPoints(services, config, source)
+    return (await services.catalog(repository)).survey(source)
+  })
+}
+
+/**
+ * Returns true if the recovery point passed a verification of at least this depth. The depths `restore` and `full` both require a verified
+ * restore.
+ */
+const isVerifiedAtDepth = ({ good, proof }: PointSummary, depth: VerificationDepth): boolean =>
+  depth === 'restore' || depth === 'full' ? good : proof?.ok === true && getDepthRank(proof) >= getDepthRank({ depth })

@@ -3,14 +3,15 @@ import { hostname } from 'node:os'
 import { type Command, Option } from 'commander'
 import type { Catalog } from '../../catalog/catalog.ts'
 import { getSourceConfig } from '../../config/named.ts'
-import { type PointSelection, selectDefaultPoint } from '../../core/points.ts'
+import { formatBytes } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { formatChangeLines } from '../../drivers/difference.ts'
+import type { FileChange, PointDifference } from '../../core/point-difference.ts'
+import { type PointSelection, selectDefaultPoint } from '../../core/points.ts'
+import { formatChangeLines } from '../../drivers/common/confirm.ts'
 import type { RestoreDiff, DriverRestoreOptions } from '../../drivers/driver.ts'
 import { createArtifactSource } from '../../pipeline/read.ts'
+import { diffRecoveryPoints, readWithReplicaFallback } from '../../state/points.ts'
 import { collectRepeated, type CommandContext, withServices } from '../context.ts'
-import { readWithReplicaFallback } from '../../state/from-places.ts'
-import { comparePoints } from '../point-difference.ts'
 import type { ActionWrapper } from '../program.ts'
 
 type DiffOptions = {
@@ -107,4 +108,53 @@ function formatRestorePreview(preview: RestorePreview): string[] {
     ...(more > 0 ? [`and ${more} more`] : []),
     ...warnings.map((warning) => `warning: ${warning}`),
   ]
+}
+
+/** Prints the difference between two recovery points. Reads only the repository, so it works without the source and without Temporal. */
+async function comparePoints(
+  context: CommandContext,
+  source: string,
+  points: [string, string],
+  { repository, ...choice }: { repository?: string | undefined } & Readonly<Record<string, unknown>> = {},
+): Promise<void> {
+  const ignored = Object.keys(choice).find((option) => choice[option] !== undefined)
+  if (ignored !== undefined)
+    throw new HoldfastError('INPUT_INVALID', `--${ignored} cannot be used to compare two recovery points: they are compared as a whole`, {
+      object: `--${ignored}`,
+      next: `leave --${ignored} out`,
+    })
+  const found = await withServices(context, (services, config) => diffRecoveryPoints(services, config, { source, repository }, points))
+  context.output.result(found, formatPointDifference(found))
+}
+
+/** Maximum number of lines per kind of change. `--json` prints all changes. */
+const MAX_CHANGES_SHOWN = 100
+
+export function formatPointDifference({
+  source,
+  from,
+  to,
+  files,
+  unknown,
+  facts,
+  warnings = [],
+}: PointDifference & { warnings?: string[] }): string[] {
+  const { added, changed, removed, same } = files
+  return [
+    `${source} from ${from} to ${to}: ${added.length} files added, ${changed.length} changed, ${removed.length} removed, ${same} the same`,
+    ...formatTruncated(added, ({ name, after = 0 }: FileChange) => `+ ${name}  ${formatBytes(after)}`),
+    ...formatTruncated(
+      changed,
+      ({ name, before = 0, after = 0 }: FileChange) => `~ ${name}  ${formatBytes(before)}, then ${formatBytes(after)}`,
+    ),
+    ...formatTruncated(removed, ({ name, before = 0 }: FileChange) => `- ${name}  ${formatBytes(before)}`),
+    ...formatTruncated(unknown, (name) => `? ${name}  stored as a stream: compare the facts below`),
+    ...formatTruncated(facts, ({ thing, fact, before = 'none', after = 'none' }) => `  ${thing}: ${fact} ${before}, then ${after}`),
+    ...warnings.map((warning) => `warning: ${warning}`),
+  ]
+}
+
+function formatTruncated<T>(changes: readonly T[], line: (change: T) => string): string[] {
+  const more = changes.length - MAX_CHANGES_SHOWN
+  return [...changes.slice(0, MAX_CHANGES_SHOWN).map(line), ...(more > 0 ? [`and ${more} more`] : [])]
 }

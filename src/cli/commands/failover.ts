@@ -1,10 +1,10 @@
 /** Implements the commands for failover groups: `failover`, `failback`, `rebuild-standby` and `readiness`. */
 import type { Command } from 'commander'
 import { EXIT } from '../../core/errors.ts'
-import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from '../../runs/outcome-failover.ts'
+import { formatFailbackReport, formatFailoverReport, formatStandbyReport } from '../../runs/outcome.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
 import type { ActionWrapper } from '../program.ts'
-import { runWorkflow } from '../run-workflow.ts'
+import { runWorkflow } from '../follow.ts'
 
 interface FailbackOptions {
   reason: string

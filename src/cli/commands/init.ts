@@ -1,12 +1,16 @@
 /** Implements the commands that initialize an installation: `init`, `repository init` and `repository attach`. */
-import type { Command } from 'commander'
-import { messageOf } from '../../core/errors.ts'
+import { type Command, InvalidArgumentError } from 'commander'
+import { loadConfig } from '../../config/load.ts'
+import { getConfigEntry } from '../../config/named.ts'
+import { saveRepositoryId } from '../../config/save-repository-id.ts'
+import { repositoryId } from '../../config/schema/transitions.ts'
+import { formatBytes } from '../../core/duration.ts'
+import { EXIT, HoldfastError, messageOf } from '../../core/errors.ts'
 import { findBinDir } from '../../drivers/postgres-common/programs.ts'
+import { findRepositoryId, initRepository } from '../../storage/open.ts'
 import type { CommandContext } from '../context.ts'
 import { createInstallation, planInitPaths } from '../init/files.ts'
-import { INIT_EXAMPLE, findServer } from '../init/find-server.ts'
-import type { DiscoveredServer } from '../init/look-at-server.ts'
-import { formatBytes } from '../../core/readable.ts'
+import { type DiscoveredServer, findServer, INIT_EXAMPLE } from '../init/find-server.ts'
 import { formatColumns } from '../output.ts'
 import type { ActionWrapper } from '../program.ts'
 
@@ -74,4 +78,77 @@ async function warnAboutMissingPrograms(version: string): Promise<string[]> {
   } catch (error) {
     return [`warning: ${messageOf(error)}`, `  ${(error as { next?: string }).next}`]
   }
+}
+
+/** Registers `repository init` and `repository attach`, which write a repository ID into the configuration. */
+export function addRepositoryCommands(program: Command, action: ActionWrapper): void {
+  const repository = program.command('repository').description('create a repository, or use an existing one')
+  repository
+    .command('init <name>')
+    .description('create a new repository, and write its ID into the configuration')
+    .option('--id <uuid>', 'use this ID, which a read-only configuration already contains; random by default', parseRepositoryId)
+    .action(action(runRepositoryInit))
+  repository
+    .command('attach <name>')
+    .description('use an existing repository: write its ID into the configuration')
+    .action(action(runRepositoryAttach))
+}
+
+function parseRepositoryId(text: string): string {
+  if (repositoryId.safeParse(text).success) return text
+  throw new InvalidArgumentError('a UUID, as uuidgen prints it')
+}
+
+async function runRepositoryInit(context: CommandContext, name: string, options: { id?: string }): Promise<number> {
+  const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
+  const refuse = (why: string, next: string) =>
+    new HoldfastError('REPOSITORY_MISMATCH', `Cannot initialize the repository ${name}: ${why}`, { object: name, next })
+  const existing = await findRepositoryId(config)
+  if (existing !== undefined && existing !== (options.id ?? config.id))
+    throw refuse(`it already exists, with the ID ${existing}`, `to use it: holdfast repository attach ${name}`)
+  // A configured ID without a stored one usually means that the disk is not mounted.
+  if (existing === undefined && config.id !== undefined && options.id !== config.id)
+    throw refuse(
+      `the configuration expects an existing repository with the ID ${config.id}, which is not at this location`,
+      `mount its disk. To create a new repository instead, remove repositories.${name}.id and repeat the command; to keep the ID, add --id ${config.id}`,
+    )
+  const id = existing ?? (await initRepository(config, options.id))
+  const summary = existing ? `The repository ${name} is already initialized` : `Created the repository ${name}`
+  return saveAndReport(context, { name, id, configuredId: config.id, summary })
+}
+
+async function runRepositoryAttach(context: CommandContext, name: string): Promise<number> {
+  const config = getConfigEntry('repository', (await loadConfig(context.options.config)).repositories, name)
+  const id = await findRepositoryId(config)
+  if (id === undefined)
+    throw new HoldfastError('REPOSITORY_MISMATCH', `Cannot attach the repository ${name}: its location has no repository ID`, {
+      object: name,
+      next: `mount its disk, or correct repositories.${name}. To create a new repository: holdfast repository init ${name}`,
+    })
+  return saveAndReport(context, { name, id, configuredId: config.id, summary: `Found the repository ${name}` })
+}
+
+interface IdChange {
+  name: string
+  id: string
+  configuredId: string | undefined
+  summary: string
+}
+
+/** Returns the exit code: degraded if the operator still has to edit the configuration. */
+async function saveAndReport({ options, output }: CommandContext, { name, id, configuredId, summary }: IdChange): Promise<number> {
+  const file = options.config
+  const report = (isConfigured: boolean, ...lines: string[]) => {
+    output.result({ repository: name, id, isConfigured }, [`${summary}, with the ID ${id}`, ...lines])
+    return isConfigured ? EXIT.ok : EXIT.degraded
+  }
+  if (id === configuredId) return report(true)
+  const next = 'Next: copy the configuration to every host that runs a worker or wal-push, and restart the workers'
+  try {
+    await saveRepositoryId(file, name, id)
+  } catch (error) {
+    const warning = `warning: cannot change ${file}: ${messageOf(error)}`
+    return report(false, warning, `Writes are refused until you set this key of repositories.${name}:`, `  id: ${id}`, next)
+  }
+  return report(true, `Wrote repositories.${name}.id to ${file}${configuredId ? `, replacing ${configuredId}` : ''}`, next)
 }

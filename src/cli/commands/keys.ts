@@ -6,11 +6,10 @@ import { loadConfig } from '../../config/load.ts'
 import type { DecryptionCheck, WorkflowResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import type { CommandContext } from '../context.ts'
+import { type CommandContext, DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import { writeNewFile } from '../init/files.ts'
-import { DETACH_OPTION, RETRIEVE_OPTION } from '../context.ts'
 import type { ActionWrapper } from '../program.ts'
-import { runWorkflow } from '../run-workflow.ts'
+import { runWorkflow } from '../follow.ts'
 
 /** Registers the commands for encryption and signing keys. */
 export function addKeyCommands(program: Command, action: ActionWrapper): void {

@@ -5,7 +5,7 @@ import type { MigrationResult } from '../../contract/results.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { byOption, type CommandContext, DETACH_OPTION } from '../context.ts'
 import type { ActionWrapper } from '../program.ts'
-import { runWorkflow } from '../run-workflow.ts'
+import { runWorkflow } from '../follow.ts'
 
 interface MigrateOptions {
   to: string

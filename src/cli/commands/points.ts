@@ -1,20 +1,22 @@
 /** Implements the commands that manage recovery points: `list`, `show`, `stats`, `delete`, `hold`, `accept-shrink` and `import`. */
 import type { Command } from 'commander'
-import { omissionLines } from '../../core/omissions.ts'
 import type { CatalogListing } from '../../catalog/survey.ts'
 import { loadConfig } from '../../config/load.ts'
+import type { ImportResult } from '../../contract/results.ts'
 import { abbreviateRecipient } from '../../core/age-recipients.ts'
+import { formatBytes } from '../../core/duration.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/ids.ts'
+import { omissionLines } from '../../core/omissions.ts'
 import type { Hold, Manifest, PointSummary, VerificationRecord } from '../../core/records.ts'
 import { findShrinkHold, findUnacceptedShrink, shrinkWarning } from '../../core/shrink.ts'
-import { byOption, type CommandContext, oneOf, withServices } from '../context.ts'
-import { formatBytes } from '../../core/readable.ts'
-import { formatColumns } from '../output.ts'
 import { openPoint, type LocatedPoint, type PointListing, listRecoveryPoints } from '../../state/points.ts'
+import { computeSourceStats } from '../../state/source-stats.ts'
+import { byOption, type CommandContext, DETACH_OPTION, oneOf, withServices } from '../context.ts'
+import { runWorkflow } from '../follow.ts'
+import { formatColumns } from '../output.ts'
 import type { ActionWrapper } from '../program.ts'
-import { formatReplicas } from '../status-lines.ts'
-import { runWorkflow } from '../run-workflow.ts'
+import { formatReplicas, formatSourceStats } from '../status-lines.ts'
 
 interface PointFilter {
   kind?: string
@@ -134,7 +136,7 @@ function addAcceptShrinkCommand(program: Command, action: ActionWrapper): void {
  *
  * @throws NOT_FOUND if the source is neither configured nor present in a repository.
  */
-export async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing> {
+async function loadPointListing(context: CommandContext, source?: string): Promise<PointListing> {
   return withServices(context, async (services, config) => {
     const found = await listRecoveryPoints(services, config, source)
     if (source !== undefined && !config.sources[source] && found.points.length === 0) {
@@ -149,7 +151,7 @@ export async function loadPointListing(context: CommandContext, source?: string)
 }
 
 /** Formats records that may be tampered with or forged, and that an operator must investigate. */
-export function formatUntrustedRecords(problems: CatalogListing['problems']): string[] {
+function formatUntrustedRecords(problems: CatalogListing['problems']): string[] {
   return problems.map(({ key, code, message }) => `NOT TRUSTED ${key}: ${code}: ${message}`)
 }
 
@@ -210,4 +212,63 @@ function formatAnnotations(proofs: VerificationRecord[], holds: Hold[]): string[
     ]),
     ...holds.map((h) => `${h.acceptsShrink ? 'shrink accepted' : h.held ? 'held' : 'released'} by ${h.actor} at ${h.at}: ${h.reason}`),
   ]
+}
+
+interface ImportCommandOptions {
+  dryRun: boolean
+  by: string
+  detach: boolean
+}
+
+/** Registers `import`, which turns backups taken before Holdfast into recovery points. */
+export function addImportCommand(program: Command, action: ActionWrapper): void {
+  program
+    .command('import <source> [from...]')
+    .description('import backups that were taken before Holdfast; the originals stay')
+    .option('--dry-run', 'show what would be imported, and change nothing', false)
+    .addOption(byOption())
+    .option(...DETACH_OPTION)
+    .action(action(runImport))
+}
+
+async function runImport(
+  context: CommandContext,
+  source: string,
+  from: string[],
+  { dryRun, by, detach }: ImportCommandOptions,
+): Promise<void> {
+  const { workflowId, result } = await runWorkflow(context, 'adopt', { source, from, dryRun, requestedBy: by }, { detach })
+  context.output.result(result ?? { workflowId }, result ? formatImportResult(result) : [workflowId])
+}
+
+function formatImportResult({ source, dryRun, adopted, already, more, left, leftCount }: ImportResult): string[] {
+  return [
+    `${source}: ${adopted.length} ${dryRun ? 'would be imported' : 'imported'}, ${already} imported before, ${leftCount} skipped`,
+    ...adopted.flatMap(({ id, from, kind, createdAt, sizeBytes, warnings }) => [
+      `  ${id ?? `${kind} of ${createdAt}`}  ${formatBytes(sizeBytes)}  ${from}`,
+      ...warnings.map((warning) => `    ${warning}`),
+    ]),
+    ...left.map(({ from, why, broken }) => `  ${broken ? 'BROKEN ' : 'skipped'} ${from}  ${why}`),
+    ...(leftCount > left.length ? [`  skipped ${leftCount - left.length} more`] : []),
+    ...(more > 0 ? [`${more} more are left: run the command again to import them`] : []),
+    ...(adopted.length > 0 && !dryRun
+      ? [`To verify them: holdfast verify ${source} --unverified. To see which ones retention keeps: holdfast prune ${source} --dry-run`]
+      : []),
+  ]
+}
+
+/** Registers `stats`, which prints statistics and alerts for the recovery points of a source. */
+export function addStatsCommand(program: Command, action: ActionWrapper): void {
+  program
+    .command('stats <source>')
+    .description('show number, size, age and verification of the recovery points')
+    .action(
+      action(async (context, source: string) => {
+        const { points, problems } = await loadPointListing(context, source)
+        const { sources } = await loadConfig(context.options.config)
+        const stats = computeSourceStats(points, sources[source])
+        context.output.result({ ...stats, problems }, [...formatSourceStats(source, stats), ...formatUntrustedRecords(problems)])
+        return stats.alerts.length + problems.length > 0 ? EXIT.degraded : EXIT.ok
+      }),
+    )
 }

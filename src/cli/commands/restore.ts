@@ -1,13 +1,20 @@
 /** Implements the commands that recover data: `restore`, `pitr`, `copy-back`, `discard` and `rebuild`. */
 import { type Command, Option } from 'commander'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
-import { formatHostSuffix, formatRecoveryReport, formatRestoreReport } from '../../runs/outcome.ts'
-import { collectRepeated, byOption, type CommandContext } from '../context.ts'
-import { formatProgress } from '../../runs/progress.ts'
+import { quoteShellArg } from '../../core/shell.ts'
+import { formatProgress } from '../../runs/describe.ts'
+import {
+  formatCopyBackResult,
+  formatDiscardHint,
+  formatHostSuffix,
+  formatRecoveryReport,
+  formatRestoreReport,
+  formatWorkflowResult,
+} from '../../runs/outcome.ts'
+import { byOption, collectRepeated, type CommandContext, DETACH_OPTION } from '../context.ts'
+import { runWorkflow } from '../follow.ts'
 import { restoreOffline } from '../offline.ts'
 import type { ActionWrapper } from '../program.ts'
-import { runWorkflow } from '../run-workflow.ts'
-import { addCopyBackCommand, restoreTables } from './tables.ts'
 
 interface RestoreCommandOptions {
   inPlace: boolean
@@ -252,4 +259,104 @@ async function runOfflineRestore(
   } finally {
     process.off('SIGINT', stop)
   }
+}
+
+interface RebuildOptions {
+  set?: string[]
+  by: string
+  detach: boolean
+}
+
+/** Registers `rebuild`, which asks an application to rebuild a projection from its events. */
+export function addRebuildCommand(program: Command, action: ActionWrapper): void {
+  program
+    .command('rebuild <projection>')
+    .description('rebuild a projection through the admin API of its application')
+    .option('--set <key=value>', 'override a value of the configured body, like from_sequence=0; repeatable', collectRepeated)
+    .addOption(byOption())
+    .option(...DETACH_OPTION)
+    .action(
+      action(async (context, projection: string, { set = [], by, detach }: RebuildOptions) => {
+        const parameters = Object.fromEntries(set.map(parseParameter))
+        const input = { projection, parameters, requestedBy: by }
+        const { workflowId, result } = await runWorkflow(context, 'rebuildProjection', input, { detach })
+        context.output.result(result ?? { workflowId }, [result ? `rebuilt ${projection}: ${JSON.stringify(result.said)}` : workflowId])
+      }),
+    )
+}
+
+/** Parses `name=value`. The value is read as JSON if possible, and as a string otherwise. */
+function parseParameter(text: string): [string, unknown] {
+  const at = text.indexOf('=')
+  if (at < 1)
+    throw new HoldfastError('INPUT_INVALID', `"${text}" is not a parameter`, {
+      object: '--set',
+      next: 'write name=value, like --set from_sequence=0',
+    })
+  const value = text.slice(at + 1)
+  try {
+    return [text.slice(0, at), JSON.parse(value)]
+  } catch {
+    return [text.slice(0, at), value]
+  }
+}
+
+interface TableOptions {
+  table: string[]
+  into?: string
+  by: string
+}
+
+function addCopyBackCommand(program: Command, action: ActionWrapper): void {
+  program
+    .command('copy-back <source> <instance>')
+    .description('copy dropped tables or missing rows from a restored instance')
+    .requiredOption('--table <name>', 'copy this table into the live database; repeatable', collectRepeated)
+    .option('--into <name>', 'create a table of this name with all rows; leave the live one alone')
+    .option('--no-triggers', 'fire no triggers and check no foreign keys; needs a superuser')
+    .addOption(byOption())
+    .action(
+      action(async (context, source: string, instance: string, { table, into, triggers, by }: TableOptions & { triggers: boolean }) => {
+        const { result } = await runWorkflow(context, 'copyBack', { source, instance, tables: table, into, triggers, requestedBy: by })
+        context.output.result(result, formatWorkflowResult('copyBack', result))
+      }),
+    )
+}
+
+/**
+ * Restores tables to a new instance and shows what a copy-back would change. With `into`, it also copies the rows to that new table, which
+ * leaves existing data untouched, and discards the instance.
+ */
+async function restoreTables(
+  context: CommandContext,
+  source: string,
+  point: string | undefined,
+  {
+    table: tables,
+    into,
+    by: requestedBy,
+    time,
+    timeline,
+    repository,
+  }: TableOptions & { time?: string; timeline?: number; repository?: string },
+): Promise<void> {
+  if (time !== undefined && point !== undefined)
+    throw new HoldfastError('INPUT_INVALID', '--time cannot be combined with a recovery point', {
+      object: point,
+      next: `leave ${point} out`,
+    })
+  if (into !== undefined && tables.length > 1)
+    throw new HoldfastError('INPUT_INVALID', '--into takes the rows of one table only', { object: '--into', next: 'name one --table' })
+  const type = time === undefined ? 'restore' : 'pointInTimeRecovery'
+  const moment = time === undefined ? { recoveryPoint: point ?? 'latest', requestedBy } : { target: { time, timeline } }
+  const { result: restored } = await runWorkflow(context, type, { source, tables, repository, ...moment })
+  if (into === undefined || !restored?.tables?.length) return context.output.result(restored, formatWorkflowResult(type, restored))
+  const place = { source, instance: restored.instance, host: restored.host }
+  const { result } = await runWorkflow(context, 'copyBack', { ...place, tables, into, requestedBy }).catch((error: unknown) => {
+    context.output.note(`to try again: ${restored.tables?.[0]?.copyBack} --into ${quoteShellArg(into)}\n${formatDiscardHint(place)}`)
+    throw error
+  })
+  await runWorkflow(context, 'discardInstance', place)
+  const combined = result && { ...result, warnings: [...(restored.warnings ?? []), ...result.warnings] }
+  context.output.result(combined, combined ? formatCopyBackResult(combined) : [])
 }

@@ -6,7 +6,7 @@ import type { SetRecord } from '../../core/sets.ts'
 import { byOption, type CommandContext, DETACH_OPTION, withServices } from '../context.ts'
 import { formatColumns } from '../output.ts'
 import type { ActionWrapper } from '../program.ts'
-import { runWorkflow } from '../run-workflow.ts'
+import { runWorkflow } from '../follow.ts'
 
 /** Registers the commands for recovery sets. */
 export function addSetCommands(program: Command, action: ActionWrapper): void {

@@ -10,8 +10,7 @@ import { collectRepeated, type CommandContext, withTemporalClient, parsePort } f
 import { listRecoveryPrerequisites, formatRecoveryPrerequisites } from '../doctor/bare.ts'
 import { DOCTOR_AREAS, runDoctor, formatDoctorReport } from '../doctor/index.ts'
 import type { ActionWrapper } from '../program.ts'
-import { addInitCommand } from './init.ts'
-import { addRepositoryCommands } from './repository.ts'
+import { addInitCommand, addRepositoryCommands } from './init.ts'
 import { READ_ONLY_NOTICE } from './serve.ts'
 
 /** Registers `init`, `repository`, `doctor`, `apply`, `worker` and `dev`. */

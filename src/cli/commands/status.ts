@@ -2,13 +2,14 @@
 import type { Client } from '@temporalio/client'
 import type { Command } from 'commander'
 import type { Config } from '../../config/schema.ts'
-import { EXIT } from '../../core/errors.ts'
-import { readActivityProgress, formatProgress } from '../../runs/progress.ts'
+import type { RunView } from '../../contract/messages.ts'
+import { EXIT, HoldfastError } from '../../core/errors.ts'
+import { describeRun, formatProgress, readActivityProgress } from '../../runs/describe.ts'
 import { createOverviewCollector } from '../../state/collect.ts'
 import type { Overview, RunListing } from '../../state/overview.ts'
-import { type CommandContext, withServices } from '../context.ts'
+import { type CommandContext, withServices, withTemporalClient } from '../context.ts'
+import { formatRunPhase, formatStep } from '../follow.ts'
 import type { ActionWrapper } from '../program.ts'
-import { showRunStatus } from '../run-status.ts'
 import {
   formatReplicas,
   formatRepositoryUsage,
@@ -109,4 +110,31 @@ export function showStatus(
 function getStatusExitCode({ reasons, sources, temporal }: Overview): number {
   if (reasons.every(({ code }) => code === 'temporalNotChecked')) return EXIT.ok
   return temporal !== undefined || sources.some(({ isUnknown }) => isUnknown) ? EXIT.unreachable : EXIT.degraded
+}
+
+/** Prints the state, steps and operator actions of one run, and returns the exit code. */
+async function showRunStatus(context: CommandContext, run: string): Promise<number> {
+  if (run.trim() === '')
+    throw new HoldfastError('INPUT_INVALID', '--run needs the id of a run', {
+      object: '--run',
+      next: 'see the runs under way: holdfast status',
+    })
+  const { startedAt, endedAt, view, result: _, ...description } = await withTemporalClient(context, (client) => describeRun(client, run))
+  const { status, failure, viewProblem } = description
+  const value = { ...description, started: startedAt, ...(endedAt !== undefined && { ended: endedAt }), ...view }
+  context.output.result(value, [
+    `${run}: ${status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
+    ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
+    ...(view ? formatRunView(view) : [`Cannot read its steps: ${viewProblem}`]),
+    ...(description.progress ?? []).map(formatProgress).filter(Boolean),
+  ])
+  return EXIT.ok
+}
+
+function formatRunView(view: RunView): string[] {
+  return [
+    formatRunPhase(view),
+    ...view.steps.map(formatStep),
+    ...view.log.map((l) => `  ${l.at} ${l.actor}: ${l.action} (${l.reason})${l.refused ? ` REFUSED: ${l.refused}` : ''}`),
+  ]
 }

@@ -4,8 +4,8 @@ import { type RunView, UPDATES, viewQuery } from '../../contract/messages.ts'
 import { EXIT, HoldfastError } from '../../core/errors.ts'
 import { byOption, type CommandContext, withTemporalClient } from '../context.ts'
 import type { ActionWrapper } from '../program.ts'
-import { awaitRunResult } from '../run-workflow.ts'
-import { cancelRun, updateRun } from '../../runs/steer.ts'
+import { awaitRunResult } from '../follow.ts'
+import { cancelRun, updateRun } from '../../runs/start.ts'
 
 interface UpdateCommandOptions {
   by: string

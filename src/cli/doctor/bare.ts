@@ -1,11 +1,10 @@
 /** Implements `doctor --bare`, which lists the keys, secrets, programs and services that a recovery from a total loss requires. */
-import { isAccessiblePath } from '../../config/paths.ts'
+import { isAccessiblePath } from '../../config/load.ts'
 import type { Config } from '../../config/schema.ts'
-import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { isVerbatimKey } from '../../config/secrets.ts'
+import { abbreviateRecipient } from '../../core/age-recipients.ts'
 import { findBinDir } from '../../drivers/postgres-common/programs.ts'
-import { findProgram } from '../../process/find.ts'
-import { listUserPrograms } from './own-programs.ts'
+import { findProgram } from '../../process/command.ts'
 import { listRequiredQueues } from '../../state/queues.ts'
 import { listRequiredTools } from './tools.ts'
 
@@ -83,4 +82,33 @@ async function visitConfigStrings(value: unknown, path: string, visit: (path: st
 export function formatRecoveryPrerequisites(found: readonly RecoveryPrerequisite[]): string[] {
   const width = Math.max(...found.map(({ what }) => what.length))
   return found.map(({ what, name, where, here }) => `${here === false ? 'MISSING ' : '        '}${what.padEnd(width)}  ${name}  (${where})`)
+}
+
+interface UserProgram {
+  program: string
+  /** The configuration key that names the program. */
+  where: string
+}
+
+const COMMAND_KEYS = new Set([
+  ...['start', 'stop', 'mask', 'unmask', 'isolate', 'readBack', 'release', 'running', 'run', 'check', 'command', 'provision', 'shell'],
+  ...['capture', 'restore', 'verify', 'counts', 'fingerprint', 'destroy', 'openCheck'],
+])
+
+/**
+ * Returns the program of each user-defined command in the configuration. Skips programs that contain a placeholder, and entries under
+ * `checks`.
+ */
+function listUserPrograms(config: Config): UserProgram[] {
+  return findUserPrograms(config, []).filter(({ program }) => !program.includes('{'))
+}
+
+function findUserPrograms(value: unknown, at: string[]): UserProgram[] {
+  const where = at.join('.')
+  const [key = '', parentKey] = at.toReversed()
+  if (typeof value === 'string') return parentKey === 'programs' ? [{ program: value, where }] : []
+  if (typeof value !== 'object' || value === null || key === 'checks') return []
+  const [program]: unknown[] = Array.isArray(value) && COMMAND_KEYS.has(key) ? value : []
+  if (typeof program === 'string') return [{ program, where }]
+  return Object.entries(value).flatMap(([inner, of]) => findUserPrograms(of, [...at, inner]))
 }

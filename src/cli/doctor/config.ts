@@ -1,8 +1,7 @@
 /** Checks the signing keys, encryption keys and secret references of the configuration. */
 import { stat } from 'node:fs/promises'
 import { derivePublicKey } from '../../catalog/signing.ts'
-import { readKeyFile } from '../../config/key-files.ts'
-import { listRecipients } from '../../config/recipients.ts'
+import { listRecipients, readKeyFile } from '../../config/key-files.ts'
 import type { Config } from '../../config/schema.ts'
 import { isLiteralSecret, isVerbatimKey, resolveSecret } from '../../config/secrets.ts'
 import { quoteShellArg } from '../../core/shell.ts'

@@ -4,7 +4,7 @@ import type { Config } from '../../config/schema.ts'
 import { countWorkers, type RequiredQueue, listRequiredQueues } from '../../state/queues.ts'
 import { connectClient, connectionSettings } from '../../temporal/connection.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
-import { listMissingSearchAttributes } from '../../runs/attributes.ts'
+import { listMissingSearchAttributes } from '../../runs/start.ts'
 import type { DoctorRecorder } from './finding.ts'
 import { checkTemporalTls } from './tls.ts'
 

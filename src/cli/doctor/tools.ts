@@ -1,7 +1,7 @@
 /** Checks that the external programs that the configuration requires are installed, and reports their versions. */
 import { join } from 'node:path'
 import { type Config, isPostgres } from '../../config/schema.ts'
-import { checkProgramVersion } from '../../drivers/redis/versions.ts'
+import { checkProgramVersion } from '../../drivers/redis/connect.ts'
 import { run } from '../../process/run.ts'
 import type { DoctorRecorder } from './finding.ts'
 

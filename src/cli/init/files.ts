@@ -3,15 +3,15 @@ import { mkdir, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { generateSigningKey } from '../../catalog/signing.ts'
 import { DEFAULT_CONFIG_FILE } from '../../config/load.ts'
+import { repositorySchema } from '../../config/schema/transitions.ts'
+import { formatBytes } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { formatConnection } from '../../drivers/postgres-common/connect.ts'
 import { checkAgeKeys } from '../../pipeline/try-keys.ts'
 import { run } from '../../process/run.ts'
-import type { DiscoveredServer } from './look-at-server.ts'
-import { EXAMPLE_SOURCE, nameSources, escapePassword, renderSourcesYaml } from './sources.ts'
-import { renderConfigTemplate } from './template.ts'
-import { repositorySchema } from '../../config/schema/repositories.ts'
-import { initRepository } from '../../storage/init-repository.ts'
+import { initRepository } from '../../storage/open.ts'
+import type { DiscoveredDatabase, DiscoveredServer } from './find-server.ts'
 
 export interface InitResult {
   config: string
@@ -138,4 +138,154 @@ function fileExistsError(file: string): HoldfastError {
     object: file,
     next: 'choose other names: holdfast init --config <file> --keys <folder>',
   })
+}
+
+/** The template uses this name for the source that backs up the configuration. */
+const RESERVED_SOURCE_NAMES = ['holdfast-config']
+
+export interface NamedDatabase extends DiscoveredDatabase {
+  /** The name of the database's source. */
+  source: string
+}
+
+/** Assigns a valid, unique source name to each database that is backed up. */
+export function nameSources(databases: readonly DiscoveredDatabase[]): NamedDatabase[] {
+  const taken = new Set(RESERVED_SOURCE_NAMES)
+  return databases
+    .filter(({ leftOut }) => leftOut === undefined)
+    .map((database) => {
+      const plain = toSourceName(database.name)
+      let source = plain
+      for (let count = 2; taken.has(source); count++) source = `${plain.slice(0, 58)}-${count}`
+      taken.add(source)
+      return { ...database, source }
+    })
+}
+
+function toSourceName(name: string): string {
+  const plain = name
+    .normalize('NFKD')
+    .replaceAll(/\p{M}/gu, '')
+    .toLowerCase()
+    .replaceAll(/[^a-z0-9_-]+/g, '-')
+    .replace(/^[-_]+|-+$/g, '')
+  return plain.slice(0, 63) || 'database'
+}
+
+/** Escapes a password for use inside single quotes in a connection string. */
+const escapePassword = (password: string): string => password.replace(/[\\']/g, '\\$&')
+
+/** Renders the entries under `sources:`. The password is a reference to `passwordFile`. */
+function renderSourcesYaml({ words, superuser }: DiscoveredServer, databases: readonly NamedDatabase[], passwordFile: string): string {
+  const { password, ...publicParameters } = words
+  return databases
+    .map(({ name, source, bytes: size }) => {
+      const connection =
+        formatConnection(publicParameters, { dbname: name }) + (password === undefined ? '' : ` password='\${file:${passwordFile}}'`)
+      return renderSourceEntry(source, JSON.stringify(connection), {
+        about: size === undefined ? '' : `, ${formatBytes(size)} when this was written`,
+        superuser,
+      })
+    })
+    .join('\n')
+}
+
+/** The placeholder source that is written if no server was found. */
+const EXAMPLE_SOURCE = renderSourceEntry(
+  'orders',
+  '$' + '{env:ORDERS_DSN}   # host=db.example.com dbname=orders user=backup password=… sslmode=verify-full',
+)
+
+function renderSourceEntry(source: string, connection: string, { about = '', superuser = true } = {}): string {
+  return `  ${/^(?!null$)[a-z]/.test(source) ? source : `"${source}"`}:
+    driver: postgres-logical     # pg_dump of one database${about}
+    connection: ${connection}
+${superuser ? '' : '    rolePasswords: false         # only a superuser may read them\n'}    repository: hot
+    schedules:
+      logical:   { calendar: "daily 03:30" }
+      retention: { calendar: "daily 05:00" }
+    retention: { keepLast: 7, weekly: 4, monthly: 12 }
+    verify:
+      restore: weekly            # restores the newest backup to a private instance and compares it
+#      checks:                   # your own checks of the restored database
+#        - { name: there are tables, sql: "select count(*) > 0 from pg_tables where schemaname = 'public'" }
+    freshness: 25h               # holdfast status says STALE beyond this
+`
+}
+
+export interface TemplateParts {
+  /** The directory of the configuration file. `file` is its base name. */
+  folder: string
+  file: string
+  repositoryId: string
+  recipient: string
+  identityFile: string
+  signingKeyFile: string
+  publicKey: string
+  keyId: string
+  /** The YAML entries under `sources:`. */
+  sources: string
+}
+
+/** Renders the holdfast.yaml that `init` writes: a valid configuration with commented examples of further options. */
+function renderConfigTemplate(parts: TemplateParts): string {
+  const quoted = (text: string) => JSON.stringify(text)
+  return `# Holdfast. docs/config.md explains every key, and holdfast doctor checks this file.
+# Write secrets as references: \${env:NAME} or \${file:/path}.
+
+temporal:
+  address: 127.0.0.1:7233        # holdfast dev starts a server here
+  namespace: default
+
+repositories:
+  hot:                           # where recovery points live
+    type: folder
+    path: ${quoted(join(parts.folder, 'repository'))}
+    id: ${parts.repositoryId}   # writes are refused if the folder has another ID, or none
+#  hot:                          # the same on S3 or a compatible server; then run: holdfast repository init hot
+#    type: s3
+#    bucket: backups
+#    region: eu-central-1
+#    endpoint: https://s3.example.com     # leave it out for AWS
+#    accessKeyId: \${env:AWS_ACCESS_KEY_ID}
+#    secretAccessKey: \${env:AWS_SECRET_ACCESS_KEY}
+
+encryption:
+  recipients: [${parts.recipient}]
+  identityFile: ${quoted(parts.identityFile)}   # verification and restores need it
+#  breakGlass: age1…             # a second identity for a safe; it can read everything too
+
+signing:
+  keyId: ${parts.keyId}
+  privateKeyFile: ${quoted(parts.signingKeyFile)}
+  publicKeys:
+    ${parts.keyId}: ${quoted(parts.publicKey)}
+
+sources:
+${parts.sources}
+  holdfast-config:               # this file itself
+    driver: files                # any folder; files that look like secrets are left out
+    root: ${quoted(parts.folder)}
+    include: [${quoted(`/${parts.file}`)}]
+    repository: hot
+    schedules:
+      scheduled: { calendar: "daily 04:00" }
+      retention: { calendar: "daily 05:00" }
+    verify: { restore: weekly }
+
+#  orders-physical:              # the whole cluster by pgBackRest, including any moment in between. Without pgBackRest: driver postgres-basebackup
+#    driver: postgres-physical
+#    connection: \${env:ORDERS_DSN}
+#    host: db1                   # on that host: holdfast worker --roles host:db1
+#    stanza: orders
+#    pgbackrestConfig: /etc/pgbackrest.conf
+#    repository: hot
+#    schedules:
+#      full:        { calendar: "Sun 02:00", retention: 90d, yearly: 7 }
+#      incremental: { calendar: "Mon-Sat 02:00", retention: 30d }
+#      walSwitch:   { calendar: "hourly" }
+#    pitrWindow: 7d              # how far back any moment can be restored: docs/retention.md
+
+#failoverGroups:                 # a primary and its standby: see docs/pair.md
+`
 }

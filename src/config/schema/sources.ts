@@ -1,6 +1,7 @@
 /** Schemas of `sources`, whose entries are defined by the drivers, and of `sets`, which group sources. */
 import { z } from 'zod'
 import { DRIVERS } from '../../drivers/registry.ts'
+import { name } from './values.ts'
 
 type SourceShape = (typeof DRIVERS)[keyof typeof DRIVERS]['config']
 const shapes = Object.values(DRIVERS).map(({ config }) => config) as unknown as readonly [SourceShape, ...SourceShape[]]
@@ -19,3 +20,43 @@ export const isCluster = (source: SourceConfig): source is ClusterSourceConfig =
 export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig => source.driver.startsWith('postgres-')
 export { logicalSource, type LogicalSourceConfig } from '../../drivers/postgres-logical/config.ts'
 export { physicalSource, type PhysicalSourceConfig } from '../../drivers/postgres-physical/config.ts'
+
+const member = z.union([
+  name,
+  z.strictObject({
+    name,
+    required: z.boolean().default(true).describe('false: the set is complete even if this source fails'),
+    after: z.array(name).default([]).describe('sources to restore first'),
+  }),
+])
+
+const fact = z.strictObject({
+  source: name,
+  item: z.string().describe('a table, or another item that `holdfast show` lists, like "stream EVENTS"'),
+  fact: z.string().default('rows').describe('number to compare: rows of a table, or for example messages of a stream'),
+})
+
+/** An entry of `sets`: sources that are backed up together and restored in dependency order. */
+export const setSchema = z.strictObject({
+  sources: z.array(member).min(1),
+  order: z
+    .enum(['dependency', 'listed'])
+    .default('dependency')
+    .describe('order of a restore: dependency follows `after`; listed restores one after the other'),
+  parallel: z.number().int().min(1).max(16).default(2).describe('how many sources to back up at once'),
+  checks: z
+    .array(
+      z.strictObject({
+        name: z.string().describe('name of the check in reports'),
+        left: fact,
+        is: z.enum(['=', '<=', '>=']),
+        right: fact,
+      }),
+    )
+    .default([])
+    .describe('comparisons between two sources, like the events in a table and the messages of a stream'),
+  schedule: z
+    .strictObject({ calendar: z.string().describe('days and time, like "daily 02:00"'), timezone: z.string().default('UTC') })
+    .optional(),
+})
+export type SetConfig = z.infer<typeof setSchema>

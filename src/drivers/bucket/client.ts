@@ -3,13 +3,12 @@
  *
  * Only errors of S3 requests are converted. Other errors, such as a failed write to the repository, pass through unchanged.
  */
-import { GetBucketAclCommand, GetBucketVersioningCommand, type S3Client } from '@aws-sdk/client-s3'
+import { GetBucketAclCommand, GetBucketVersioningCommand, ListObjectsV2Command, type S3Client } from '@aws-sdk/client-s3'
 import { ERRORS, HoldfastError } from '../../core/errors.ts'
-import { createS3Client } from '../../storage/s3-client.ts'
-import { toS3StoreError } from '../../storage/s3-errors.ts'
-import { type BackoffFactory, createBackoffFactory } from '../../storage/tries.ts'
-import type { DriverDependencies } from '../driver.ts'
 import { watchRequest } from '../../process/watchdog.ts'
+import { createS3Client, toS3StoreError } from '../../storage/s3-client.ts'
+import { type BackoffFactory, createBackoffFactory } from '../../storage/tries.ts'
+import type { DriverContext, DriverDependencies } from '../driver.ts'
 import type { BucketSourceConfig } from './config.ts'
 
 /** The settings for accessing a bucket, and the resolver for their secrets. */
@@ -156,3 +155,56 @@ export async function getVersioningStatus(
   const request = () => client.send(new GetBucketVersioningCommand({ Bucket: name }), { abortSignal: signal })
   return (await call('read the versioning of', name, signal, request)).Status
 }
+
+export interface ListedBucketObject {
+  key: string
+  size: number
+  etag: string
+  modified: string
+}
+
+export interface ListingPage {
+  objects: ListedBucketObject[]
+  /** Common prefixes up to the next slash. Empty unless the request has a delimiter. */
+  folders: string[]
+  isLast: boolean
+}
+
+/** Yields the pages of a `ListObjectsV2` listing in the order that the store returns them. */
+export async function* listPages(
+  { call, client, name }: BucketClient,
+  { prefix, delimiter }: { prefix: string; delimiter?: '/' },
+  { signal }: DriverContext,
+): AsyncGenerator<ListingPage> {
+  let token: string | undefined
+  do {
+    const page = await call('list', prefix || 'all keys', signal, () =>
+      client.send(
+        new ListObjectsV2Command({
+          Bucket: name,
+          Prefix: prefix,
+          // Keys may contain characters that XML cannot represent.
+          EncodingType: 'url',
+          ...(delimiter && { Delimiter: delimiter }),
+          ...(token !== undefined && { ContinuationToken: token }),
+        }),
+        { abortSignal: signal },
+      ),
+    )
+    token = page.IsTruncated ? page.NextContinuationToken : undefined
+    yield {
+      objects: (page.Contents ?? []).map(({ Key = '', Size = 0, ETag = '', LastModified }) => ({
+        ...{ key: decodeKey(page, Key), size: Size, etag: unquoteEtag(ETag) },
+        modified: LastModified?.toISOString() ?? '',
+      })),
+      folders: (page.CommonPrefixes ?? []).map(({ Prefix = '' }) => decodeKey(page, Prefix)),
+      isLast: token === undefined,
+    }
+  } while (token !== undefined)
+}
+
+/** Decodes a key if the response is URL-encoded. */
+export const decodeKey = ({ EncodingType }: { EncodingType?: string | undefined }, key: string): string =>
+  EncodingType === 'url' ? decodeURIComponent(key.replaceAll('+', ' ')) : key
+
+export const unquoteEtag = (etag: string): string => etag.replaceAll('"', '')

@@ -10,15 +10,21 @@ import { parseSizeBytes } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { mapOrdered } from '../common/in-order.ts'
-import { readBaseIndex } from './base.ts'
-import { type BucketClient, type BucketAccess, isSameStore, withBucket } from './client.ts'
+import {
+  type BucketObjectInfo,
+  createObjectTotals,
+  formatIndexLine,
+  INDEX_PART,
+  type JoinedRow,
+  mergeJoin,
+  readBaseIndex,
+  type VersionedEntry,
+} from './entries.ts'
+import { type BucketClient, type BucketAccess, isSameStore, withBucket, type ListedBucketObject } from './client.ts'
 import { type CopyBucket, describeCopyBucket } from './copies.ts'
-import { copyObject } from './copy-object.ts'
-import { type BucketObjectInfo, formatIndexLine, type VersionedEntry } from './entries.ts'
-import { INDEX_PART } from './indexed.ts'
-import { listObjects, type ListedBucketObject } from './listing.ts'
-import { openPart } from './part-writer.ts'
-import { putObject, type WrittenObject } from './put-object.ts'
+import { copyObject, putObject, type WrittenObject } from './put-object.ts'
+import { type ListedVersion, listObjects, listVersions, warnAboutUnlistedObjects } from './listing.ts'
+import { openPart } from './packs.ts'
 import {
   readCheckedBody,
   headObject,
@@ -28,11 +34,7 @@ import {
   createReadOptions,
   getObjectTags,
 } from './read-object.ts'
-import { warnAboutUnlistedObjects } from './seaweedfs.ts'
 import { recordingSelection, createKeyFilter, selectionSettings } from './selection.ts'
-import { type JoinedRow, mergeJoin } from './side-by-side.ts'
-import { createObjectTotals } from './tally.ts'
-import { listVersions, type ListedVersion } from './version-listing.ts'
 
 /** The state of one key in the source (`listed`), the base index (`known`) and the `copyTo` bucket (`copy`). */
 type KeyState = JoinedRow<{ listed: ListedBucketObject; known: VersionedEntry; copy: ListedVersion }>

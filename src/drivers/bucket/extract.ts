@@ -9,8 +9,15 @@ import type { Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
 import { getPacksByName } from './capture.ts'
 import type { ObjectSource, ObjectConsumer } from './contents.ts'
-import { type ObjectIndexEntry, parseIndex, formatIndexLine, type PackedEntry } from './entries.ts'
-import { corruptPointError, fetchIndex, type BucketRestoreInput } from './indexed.ts'
+import {
+  type BucketRestoreInput,
+  corruptPointError,
+  fetchIndex,
+  formatIndexLine,
+  type ObjectIndexEntry,
+  type PackedEntry,
+  parseIndex,
+} from './entries.ts'
 import { createTaskPool } from './pool.ts'
 import { putObject } from './put-object.ts'
 

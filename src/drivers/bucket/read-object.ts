@@ -9,10 +9,9 @@ import {
   HeadObjectCommand,
 } from '@aws-sdk/client-s3'
 import { HoldfastError } from '../../core/errors.ts'
-import type { BucketClient } from './client.ts'
+import { type BucketClient, unquoteEtag } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import type { BucketObjectInfo } from './entries.ts'
-import { unquoteEtag } from './pages.ts'
 
 export interface OpenObject {
   facts: BucketObjectInfo

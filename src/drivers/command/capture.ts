@@ -5,10 +5,10 @@
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
+import { requireProgram } from '../../process/command.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
-import type { CommandRunner } from './call.ts'
-import { parseCounts } from './lines.ts'
+import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext, PreflightResult } from '../driver.ts'
+import { type CommandRunner, parseCheckOutput, parseCounts } from './call.ts'
 
 export async function backUpWithCommand(
   runner: CommandRunner,
@@ -78,4 +78,40 @@ function toCountRanges(before: Record<string, string>, after: Record<string, str
   const counts = Object.fromEntries(names.map((name) => [name, before[name] ?? after[name] ?? '']))
   const until = Object.fromEntries(moved.map((name) => [name, after[name] ?? before[name] ?? '']))
   return { facts: { counts, ...(moved.length > 0 && { 'counts until': until }) }, moved }
+}
+
+/** `EX_TEMPFAIL` from sysexits.h: a temporary failure that is worth retrying. */
+const EX_TEMPFAIL = 75
+
+/** Checks that all configured programs exist, and runs the source's `check` command, if any. */
+export async function preflight(runner: CommandRunner, context: DriverContext): Promise<PreflightResult> {
+  context.onProgress({ phase: 'preflight' })
+  const { commands } = runner.config
+  const programs = Object.entries(commands).flatMap(([step, words]) => (words?.[0] === undefined ? [] : [[step, words[0]] as const]))
+  for (const [, program] of programs) requireProgram({ program })
+  const checked = await runner.call(
+    'check',
+    { target: 'live' },
+    { signal: context.signal, accept: Array.from({ length: 256 }, (_, code) => code) },
+  )
+  const output = checked && `${checked.stderr}${checked.stdout}`.trim().slice(-1000)
+  if (checked?.exitCode === EX_TEMPFAIL)
+    throw new HoldfastError('SOURCE_UNREACHABLE', `Cannot back up ${runner.source} now: ${output}`, { object: runner.source })
+  const { versions, bytes } = parseCheckOutput(checked?.stdout ?? '')
+  const ok = checked === undefined || checked.exitCode === 0
+  return {
+    versions: { capture: requireProgram({ program: commands.capture[0] ?? '' }), ...versions },
+    estimateBytes: bytes ?? 0,
+    findings: checked
+      ? [
+          {
+            name: 'check',
+            ok,
+            required: true,
+            detail: ok ? 'exits with 0' : `exits with ${checked.exitCode}: ${output}`,
+            next: 'repair what the check command reports',
+          },
+        ]
+      : [],
+  }
 }

@@ -6,7 +6,7 @@ import {
   buildSchedulesSchema,
   buildStallTimeoutSchema,
   buildVerifySchema,
-} from '../../config/schema/every-source.ts'
+} from '../../config/schema/copies.ts'
 import { duration, secret } from '../../config/schema/values.ts'
 
 const program = z

@@ -1,12 +1,10 @@
 /** The driver for custom data stores, whose backup, restore and verification are user-supplied commands. */
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { createCommandRunner } from './call.ts'
-import { backUpWithCommand } from './capture.ts'
+import { backUpWithCommand, preflight } from './capture.ts'
 import type { CommandSourceConfig } from './config.ts'
-import { createInPlaceRestore } from './live.ts'
-import { preflight } from './preflight.ts'
-import { destroyInstance, restoreScratch } from './restore.ts'
+import { createInPlaceRestore, destroyInstance, restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
 
 export const createDriver = async (config: CommandSourceConfig, wiring: DriverDependencies): Promise<SourceDriver> =>

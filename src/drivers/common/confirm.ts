@@ -1,9 +1,10 @@
 /** The confirmation of a restore in place: the operator must repeat the fingerprint of the live target before it is replaced. */
-import { omissionLines } from '../../core/omissions.ts'
-import { formatInPlaceCommand } from '../../core/commands.ts'
+import { formatDuration } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import { formatDuration } from '../../core/readable.ts'
+import { omissionLines } from '../../core/omissions.ts'
 import type { Manifest } from '../../core/records.ts'
+import { formatInPlaceCommand } from '../../core/shell.ts'
+import type { RestoreDiff } from '../driver.ts'
 
 /** The fingerprint that the operator must confirm, and the phrases for the error message. */
 export interface ConfirmationPrompt {
@@ -48,3 +49,9 @@ export function withOmissions(error: unknown, { omissions = [] }: Pick<Manifest,
   const { object, next, details } = error
   return new HoldfastError(error.code, message, { ...(object !== undefined && { object }), next, details })
 }
+
+const SIGNS = { added: '+', changed: '~', removed: '-' } as const
+
+/** Formats the changes that a restore in place would make, one line each, prefixed with `+`, `~` or `-`. */
+export const formatChangeLines = ({ changes }: RestoreDiff): string[] =>
+  changes.map(({ change, name, why }) => `${SIGNS[change]} ${name}${why === undefined ? '' : `  (${why})`}`)

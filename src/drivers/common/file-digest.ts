@@ -1,7 +1,7 @@
 /** BLAKE3 digests of files and of unordered collections. */
-import { Blake3Hasher } from '@napi-rs/blake-hash'
+import { blake3, Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../process/local-files.ts'
+import { readChunks } from '../../process/watchdog.ts'
 
 /**
  * Returns the BLAKE3 of a file as 64 hex digits, without loading the file into memory.
@@ -18,4 +18,27 @@ export async function digestOfFile(path: string, signal?: AbortSignal): Promise<
     throw new HoldfastError('PROCESS_FAILED', `Cannot read ${path}: ${messageOf(error)}`, { object: path, cause: error })
   }
   return hasher.digest('hex')
+}
+
+export interface UnorderedDigest {
+  add(entry: string | Buffer): void
+  /** Adds an entry by its BLAKE3 in hex. */
+  addDigest(blake3: string): void
+  /** Returns the digest as 64 hex digits. */
+  hex(): string
+}
+
+const MASK = (1n << 256n) - 1n
+
+/** Creates a digest that does not depend on the order of its entries: the sum of their BLAKE3 hashes modulo 2^256. */
+export function createUnorderedDigest(): UnorderedDigest {
+  let sum = 0n
+  const addDigest = (digest: string) => {
+    sum = (sum + BigInt(`0x${digest}`)) & MASK
+  }
+  return {
+    add: (entry) => addDigest(blake3(entry).toString('hex')),
+    addDigest,
+    hex: () => sum.toString(16).padStart(64, '0'),
+  }
 }

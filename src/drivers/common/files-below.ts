@@ -60,3 +60,65 @@ function throwUnreadable(path: string) {
 
 /** True for the error of a system call. Such an error concerns one file, and should not end the scan. */
 export const isSystemCallError = (error: unknown): error is Error => error instanceof Error && 'syscall' in error && 'errno' in error
+
+export interface BackupTimeHints {
+  /** The name of the file or directory. */
+  name: string
+  /** The time that the backup itself records, such as `2026-01-15 12:00:00`. */
+  recorded?: string | undefined
+  /** The modification time of the file. */
+  modified: Date
+}
+
+export interface InferredBackupTime {
+  at: Date
+  /** Set if the time is uncertain, with the reason. */
+  warning?: string
+}
+
+const DAY_MS = 24 * 3600 * 1000
+/** The largest UTC offset of any time zone. */
+const MAX_UTC_OFFSET_MS = 14 * 3600 * 1000
+
+const DATE_TIME_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})[T_. -]?(\d{2})[:-]?(\d{2})[:-]?(\d{2})(Z?)(?!\d)/
+const DATE_PATTERN = /(?<!\d)(\d{4})-?(\d{2})-?(\d{2})(?!\d)/
+
+/**
+ * Infers when a backup was taken. In order of preference, it uses a time in the name, the recorded time, a date in the name, and the
+ * modification time. Returns undefined if all of them are in the future.
+ */
+export function inferBackupTime({ name, recorded, modified }: BackupTimeHints, now = new Date()): InferredBackupTime | undefined {
+  const found = [
+    inferFromDateTime(name, 'its name'),
+    inferFromDateTime(recorded ?? '', 'the archive'),
+    inferFromDate(name, modified),
+    inferFromModificationTime(modified),
+  ]
+  return found.find((one) => one !== undefined && one.at <= now)
+}
+
+function inferFromDateTime(text: string, where: string): InferredBackupTime | undefined {
+  const [, year, month, day, hour, minute, second, zone] = DATE_TIME_PATTERN.exec(text) ?? []
+  const at = parseUtcDate(`${year}-${month}-${day}`, `${hour}:${minute}:${second}`)
+  if (!at) return undefined
+  return zone ? { at } : { at, warning: `its time is from ${where}, without a time zone, and was read as UTC` }
+}
+
+function inferFromDate(name: string, modified: Date): InferredBackupTime | undefined {
+  const [, year, month, day] = DATE_PATTERN.exec(name) ?? []
+  const at = parseUtcDate(`${year}-${month}-${day}`, '00:00:00')
+  if (!at) return undefined
+  const sinceThen = modified.getTime() - at.getTime()
+  if (sinceThen >= -MAX_UTC_OFFSET_MS && sinceThen < DAY_MS + MAX_UTC_OFFSET_MS) return inferFromModificationTime(modified)
+  return { at, warning: 'its name has only a date, which was read as the beginning of that day in UTC' }
+}
+
+function inferFromModificationTime(modified: Date): InferredBackupTime {
+  return { at: modified, warning: 'its time is that of the last change to the file' }
+}
+
+/** Returns undefined for an invalid date such as 31 February, and for years before 1990. */
+function parseUtcDate(day: string, time: string): Date | undefined {
+  const at = new Date(`${day}T${time}Z`)
+  return !Number.isNaN(at.getTime()) && at.toISOString().startsWith(day) && at.getUTCFullYear() >= 1990 ? at : undefined
+}

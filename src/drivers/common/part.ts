@@ -1,7 +1,7 @@
 /** Helpers for drivers that read a recovery point: its parts, its inventory totals, and the targets that it supports. */
 import { HoldfastError } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
-import type { ArtifactSource } from '../driver.ts'
+import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
+import type { ArtifactSource, ReplayStopTarget } from '../driver.ts'
 
 /**
  * Returns the artifact with this part name.
@@ -24,4 +24,32 @@ export async function readPart(manifest: Manifest, source: ArtifactSource, part:
   const chunks: Buffer[] = []
   for await (const chunk of await source.read(requireManifestPart(manifest, part))) chunks.push(chunk as Buffer)
   return Buffer.concat(chunks).toString('utf8')
+}
+
+/** Sums a numeric fact over the entries whose name starts with `prefix`. Each entry contributes the first of `facts` that it has. */
+export function sumFacts(inventory: Inventory, prefix: string, ...facts: string[]): number {
+  return Object.entries(inventory)
+    .filter(([name]) => name.startsWith(prefix))
+    .reduce((sum, [, entry]) => sum + Number(facts.map((fact) => entry[fact]).find((value) => value !== undefined) ?? 0), 0)
+}
+
+const SELECT_BY_ID_HINT = 'choose the recovery point by its id'
+
+/**
+ * Rejects a point-in-time target for a recovery point that has no log to replay.
+ *
+ * @param what - The kind of backup, for the message, such as `a snapshot`.
+ * @throws TARGET_OUT_OF_RANGE if `to` is set and is not `latest`.
+ */
+export function rejectPointInTimeTarget(
+  what: string,
+  { source, id }: Manifest,
+  to: ReplayStopTarget | undefined,
+  next = SELECT_BY_ID_HINT,
+): void {
+  if (!to || to.latest) return
+  throw new HoldfastError('TARGET_OUT_OF_RANGE', `Cannot replay to a point in time: ${what} holds a single moment`, {
+    object: `${source}/${id}`,
+    next,
+  })
 }

@@ -5,15 +5,13 @@
  */
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
-import { startChain } from '../../process/chain.ts'
+import { type ChainStageResult, startChain } from '../../process/chain.ts'
+import type { Command } from '../../process/command.ts'
 import { type TreeEntry, entryFromMember } from './entries.ts'
 import { type BytePath, formatPath, toBytes } from './names.ts'
 import { SecretScanner } from './secrets.ts'
-import { tarCreateCommand } from './tar-commands.ts'
-import type { TarMember } from './tar-header.ts'
-import { type TarWarnings, parseTarMessages } from './tar-messages.ts'
-import { type TarMemberAction, filterTar } from './tar-reader.ts'
-import type { WalkedPath } from './walk.ts'
+import type { WalkedPath } from './selection.ts'
+import { filterTar, type TarMember, type TarMemberAction } from './tar-reader.ts'
 
 /** A file up to this size is buffered until its secret scan is complete. A larger file is streamed while it is scanned. */
 export const MAX_BUFFERED_SCAN_BYTES = 8 * 1024 * 1024
@@ -169,4 +167,106 @@ function createArchiveVisitor({ scanned = () => false, onEntry, onSecret }: Tree
       return true
     },
   }
+}
+
+const ATTRIBUTE_ARGS = ['--acls', '--xattrs', '--xattrs-include=*']
+
+/**
+ * Builds the tar command that archives the NUL-separated paths on its standard input, without recursion. It preserves numeric owners,
+ * extended attributes, ACLs and sparse files.
+ */
+function tarCreateCommand(root: string): Command {
+  return {
+    program: 'tar',
+    args: [
+      '--create',
+      '--file=-',
+      '--format=pax',
+      // Access and change times would make two archives of the same tree differ.
+      '--pax-option=delete=atime,delete=ctime',
+      '--numeric-owner',
+      ...ATTRIBUTE_ARGS,
+      '--sparse',
+      '--quoting-style=escape',
+      '--warning=no-file-ignored',
+      `--directory=${root}`,
+      '--no-recursion',
+      '--no-unquote',
+      '--null',
+      '--files-from=-',
+    ],
+    // The C locale keeps messages parseable and prevents character set conversion of names.
+    env: { LC_ALL: 'C' },
+  }
+}
+
+/** Builds the tar command that extracts its standard input into `folder`. Owners are restored only if the worker runs as root. */
+export function tarExtractCommand(folder: string): Command {
+  const owners = process.getuid?.() === 0 ? '--same-owner' : '--no-same-owner'
+  return {
+    program: 'tar',
+    args: [
+      '--extract',
+      '--file=-',
+      `--directory=${folder}`,
+      // Otherwise tar stops reading at the end-of-archive marker, before the writer has closed the pipe.
+      '--ignore-zeros',
+      '--numeric-owner',
+      owners,
+      '--same-permissions',
+      '--delay-directory-restore',
+      ...ATTRIBUTE_ARGS,
+      '--quoting-style=escape',
+      '--warning=no-timestamp',
+    ],
+    env: { LC_ALL: 'C' },
+  }
+}
+
+export interface TarWarnings {
+  /** Files that changed while tar read them, and whose archived content may be inconsistent. */
+  changed: BytePath[]
+  /** True if tar's output was truncated, so that `changed` may be incomplete. */
+  more: boolean
+}
+
+/** Tar prefixes its messages with the name that it was started with, which may be a path. */
+const FILE_CHANGED_MESSAGE = /^\S*tar: (.*): (?:file changed as we read it|File shrank by \d+ bytes?; padding with zeros)$/s
+/** A listed file was deleted before tar read it. `PendingPaths` records which one. */
+const FILE_MISSING_MESSAGE = /: No such file or directory$|: File removed before we read it$/s
+const EXIT_STATUS_MESSAGE = /^\S*tar: Exiting with failure status due to previous errors$/
+const READ_FAILED_MESSAGE = /^\S*tar: (.*): Cannot (?:open|read|stat|readlink|savedir): (.*)$/s
+
+/** Returns the files that changed while tar read them. Throws if tar reported any problem other than changed or deleted files. */
+export function parseTarMessages({ exitCode, stderr, truncated }: ChainStageResult, root: string): TarWarnings {
+  const lines = stderr.split('\n').filter((line) => line !== '' && !line.startsWith('[truncated: '))
+  // If the output was truncated, its first line may be incomplete.
+  const completeLines = truncated ? lines.slice(1) : lines
+  const changed = new Set<BytePath>()
+  for (const line of completeLines) {
+    const file = FILE_CHANGED_MESSAGE.exec(line)?.[1]
+    if (file !== undefined) changed.add(unescapeName(file))
+    else if (!FILE_MISSING_MESSAGE.test(line) && !EXIT_STATUS_MESSAGE.test(line)) throw toTarError(line, root)
+  }
+  // The truncated part may have had a fatal error. If files only changed, tar would have exited with code 1.
+  if (exitCode === 2 && truncated) throw toTarError('tar: too many messages to tell what went wrong', root)
+  return { changed: [...changed], more: truncated }
+}
+
+function toTarError(line: string, root: string): HoldfastError {
+  const [, name, why] = READ_FAILED_MESSAGE.exec(line) ?? []
+  if (name === undefined) return new HoldfastError('PROCESS_FAILED', `Cannot archive ${root}: ${line}`, { object: root })
+  return new HoldfastError('SOURCE_UNFIT', `Cannot read ${root}/${name}: ${why}`, {
+    object: `${root}/${name}`,
+    next: `let the worker's user read it, or add it to exclude of the source`,
+  })
+}
+
+const ESCAPE_LETTERS: Readonly<Record<string, string>> = { n: '\n', t: '\t', r: '\r', b: '\b', f: '\f', v: '\v', a: '\x07', '\\': '\\' }
+
+/** Converts tar's escape sequences, such as `\n`, `\\` and `\377`, back to bytes. */
+function unescapeName(name: string): BytePath {
+  return name.replace(/\\(?:([0-7]{3})|(.))/g, (_, octal: string | undefined, letter: string) =>
+    octal === undefined ? (ESCAPE_LETTERS[letter] ?? letter) : String.fromCharCode(Number.parseInt(octal, 8)),
+  )
 }

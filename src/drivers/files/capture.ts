@@ -1,21 +1,19 @@
 /** Backs up a directory tree as a tar archive, an index and summary counts. The artifacts are streamed without temporary files. */
 import { PassThrough, Readable } from 'node:stream'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { VANISHED } from '../../core/omissions.ts'
 import { HoldfastError } from '../../core/errors.ts'
-import type { Artifact, Omission } from '../../core/records.ts'
+import { VANISHED } from '../../core/omissions.ts'
+import type { Artifact, Inventory, Omission } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { type TreeArchiveResult, archiveTree, type DetectedSecret } from './archive.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { createTreeCounter, type TreeCounts, buildInventory } from './count.ts'
-import { type TreeEntry, formatIndexLine } from './entries.ts'
-import { commitTree, findGitRepository, readGitState } from './git.ts'
+import { formatIndexLine, type TreeEntry } from './entries.ts'
+import { commitTree, findGitRepository, type GitState, readGitState } from './git.ts'
 import { type InnerEncryption, encryptIfConfigured } from './gpg.ts'
 import { formatPathList, formatPath } from './names.ts'
-import { secretContentReason } from './secret-omissions.ts'
-import { createFileSelection, selectionSettings } from './selection.ts'
-import { createWalkReport, type WalkReport, walkTree } from './walk.ts'
+import { secretContentReason } from './secrets.ts'
+import { createFileSelection, createWalkReport, selectionSettings, type WalkReport, walkTree } from './selection.ts'
 
 export const TREE_PART = 'tree.tar'
 export const INDEX_PART = 'index.jsonl'
@@ -214,4 +212,43 @@ function collectWarnings({ include }: FilesSourceConfig, { archived, passed, cou
     ...(unmatched.length > 0 ? [`nothing matches ${unmatched.join(', ')} of include`] : []),
     ...(counts.files === 0 ? ['there was no file to back up'] : []),
   ]
+}
+
+/** Totals of a tree. The manifest records them, and verification compares them with the restored tree. */
+export interface TreeCounts {
+  files: number
+  folders: number
+  links: number
+  /** Number of FIFOs. */
+  others: number
+  /** Total size of the files. A file with several hard links counts once. */
+  bytes: number
+}
+
+export function createTreeCounter(): { counts: TreeCounts; add(entry: Pick<TreeEntry, 'type' | 'size'>): void } {
+  const counts: TreeCounts = { files: 0, folders: 0, links: 0, others: 0, bytes: 0 }
+  return {
+    counts,
+    add({ type, size }) {
+      if (type === 'file' || type === 'hard link') counts.files += 1
+      else if (type === 'folder') counts.folders += 1
+      else if (type === 'link') counts.links += 1
+      else counts.others += 1
+      if (type === 'file') counts.bytes += size
+    },
+  }
+}
+
+function buildInventory(counts: TreeCounts, digest: string, git?: GitState): Inventory {
+  return {
+    tree: { ...counts },
+    index: { digest },
+    ...(git && { git: { ...git } }),
+  }
+}
+
+/** Returns the counts from a manifest's inventory, or undefined if it has none. */
+export function getRecordedCounts(inventory: Inventory | undefined): TreeCounts | undefined {
+  const tree = inventory?.['tree']
+  return tree && (Object.fromEntries(Object.entries(tree).map(([name, value]) => [name, Number(value)])) as unknown as TreeCounts)
 }

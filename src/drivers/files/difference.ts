@@ -1,15 +1,21 @@
 /** Computes what a restore would change in a live directory tree, without modifying the tree. */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { readChunks } from '../../process/local-files.ts'
+import { readChunks } from '../../process/watchdog.ts'
 import type { RestoreDiff } from '../driver.ts'
-import { mergeJoinTrees } from './compare.ts'
-import type { TreeEntry } from './entries.ts'
-import { listAncestors, toAbsoluteBytes, formatPath } from './names.ts'
-import { matchPathOrAncestor } from './patterns.ts'
-import { type RequestedPaths, filterRequestedEntries } from './picks.ts'
+import { mergeJoinTrees, type TreeEntry } from './entries.ts'
+import { formatPath, listAncestors, matchPathOrAncestor, toAbsoluteBytes } from './names.ts'
+import { type RequestedPaths, filterRequestedEntries } from './fill.ts'
 import { SecretScanner } from './secrets.ts'
-import { SELECT_ALL, type FileSelection } from './selection.ts'
-import { statEntry, isWithinAge, isMissingPathError, statIfExists, createWalkReport, statTree } from './walk.ts'
+import {
+  createWalkReport,
+  type FileSelection,
+  isMissingPathError,
+  isWithinAge,
+  SELECT_ALL,
+  statEntry,
+  statIfExists,
+  statTree,
+} from './selection.ts'
 
 export type TreeChange =
   | { change: 'added'; wanted: TreeEntry }

@@ -1,17 +1,15 @@
 /** Records the state of the git repository that contains the source, and optionally commits and pushes changes before a backup. */
-import { readFile, stat } from 'node:fs/promises'
+import { readFile, realpath, stat } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join, relative } from 'node:path'
-import { realpath } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { toText, type BytePath, fromBytes, formatPathList, toBytes } from './names.ts'
+import { type BytePath, formatPathList, fromBytes, matchPathOrAncestor, toBytes, toText } from './names.ts'
 import { MAX_BUFFERED_SCAN_BYTES } from './archive.ts'
 import { detectSecret } from './secrets.ts'
 import { createFileSelection } from './selection.ts'
-import { matchPathOrAncestor } from './patterns.ts'
 
 export interface GitState {
   commit: string

@@ -1,12 +1,12 @@
 /** The driver for files and configuration. It stores a directory as a tar archive with an index, and verifies restores file by file. */
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backUpFiles } from './capture.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { createInPlaceRestore, diffFiles } from './live.ts'
 import { preflight } from './preflight.ts'
 import { restoreScratch } from './restore.ts'
-import { removeScratch } from './scratch.ts'
+import { removeScratch } from './fill.ts'
 import { verify } from './verify.ts'
 
 export const createDriver = async (config: FilesSourceConfig, _wiring: DriverDependencies): Promise<SourceDriver> =>

@@ -3,16 +3,19 @@ import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { RestoreDiff, InPlaceRestore, PointReadContext, DriverRestoreOptions } from '../driver.ts'
-import { stageTree, removeStagingDir } from './aside.ts'
+import {
+  getDirectoryFingerprint,
+  inspectDestination,
+  removeStagingDir,
+  requireConfirmedDirectory,
+  requireSpace,
+  stageTree,
+} from './target.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { requireConfirmedDirectory } from './confirm.ts'
 import { summarizeChanges } from './difference.ts'
-import { streamIndex, type TreeRestoreInput } from './fill.ts'
-import { resolveRequestedPaths } from './picks.ts'
+import { resolveRequestedPaths, streamIndex, type TreeRestoreInput } from './fill.ts'
 import { recordedSelection, createFileSelection } from './selection.ts'
-import { requireSpace } from './space.ts'
 import { type TreeSwapTarget, resolveMode, commitStagedTree } from './swap.ts'
-import { getDirectoryFingerprint, inspectDestination } from './target.ts'
 
 const getSwapTarget = (config: FilesSourceConfig, manifest: Manifest): TreeSwapTarget => ({
   root: config.root,

@@ -5,8 +5,7 @@ import type { DriverContext, PreflightResult } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
 import { findGitRepository } from './git.ts'
 import { listKeyCommand } from './gpg.ts'
-import { createFileSelection } from './selection.ts'
-import { createWalkReport, statTree } from './walk.ts'
+import { createFileSelection, createWalkReport, statTree } from './selection.ts'
 
 type Finding = PreflightResult['findings'][number]
 

@@ -6,14 +6,29 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { FilesSourceConfig } from './config.ts'
-import { stageTree, removeStagingDir } from './aside.ts'
-import { readIndexFile, fetchIndex, extractTree, streamIndex, type TreeRestoreInput } from './fill.ts'
+import {
+  getDirectoryFingerprint,
+  inspectDestination,
+  removeEmptyKeptDir,
+  removeStagingDir,
+  requireSpace,
+  stageTree,
+  type TreeDestination,
+} from './target.ts'
+import {
+  createTreeDir,
+  extractTree,
+  fetchIndex,
+  getIndexPath,
+  makeScratch,
+  readIndexFile,
+  removeScratch,
+  resolveRequestedPaths,
+  streamIndex,
+  type TreeRestoreInput,
+} from './fill.ts'
 import { SELECT_ALL, recordedSelection } from './selection.ts'
-import { requireSpace } from './space.ts'
 import { requireEmpty, commitStagedTree } from './swap.ts'
-import { getDirectoryFingerprint, type TreeDestination, inspectDestination, removeEmptyKeptDir } from './target.ts'
-import { resolveRequestedPaths } from './picks.ts'
-import { getIndexPath, makeScratch, createTreeDir, removeScratch } from './scratch.ts'
 
 export async function restoreScratch(
   config: FilesSourceConfig,

@@ -4,14 +4,35 @@
  */
 import { randomUUID } from 'node:crypto'
 import { constants, type BigIntStats } from 'node:fs'
-import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, writeFile } from 'node:fs/promises'
+import { access, lstat, mkdir, readdir, readFile, readlink, realpath, rm, stat, statfs, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { basename, dirname, join, resolve } from 'node:path'
-import { HoldfastError } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
-import { syncFolder, writeDurably, writeSynced } from '../../storage/durable.ts'
+import type { Manifest } from '../../core/records.ts'
+import { renameDurably, syncFolder, writeDurably, writeSynced } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
+import { orCancelled } from '../common/cancelled.ts'
+import { confirmMismatch, formatChangeLines } from '../common/confirm.ts'
+import type { DriverRestoreOptions, RestoreDiff } from '../driver.ts'
+import { getRecordedCounts } from './capture.ts'
+import type { TreeEntry } from './entries.ts'
+import {
+  createTreeDir,
+  extractTree,
+  fetchIndex,
+  filterRequestedEntries,
+  getIndexPath,
+  getTreePath,
+  makeScratch,
+  readIndexFile,
+  removeScratch,
+  type RequestedPaths,
+  resolveRequestedPaths,
+  type TreeRestoreInput,
+} from './fill.ts'
 import { getInternalDirName } from './selection.ts'
+import { compareTrees, scanTree } from './verify.ts'
 
 export interface TreeDestination {
   /** The path with symbolic links resolved. It need not exist. */
@@ -131,7 +152,7 @@ const TOKEN_FILE = 'token'
 const JOURNAL_FILE = 'swapping.json'
 
 /** Marks a staging directory with a random token that identifies the current attempt. */
-export async function writeToken(stagingDir: string): Promise<string> {
+async function writeToken(stagingDir: string): Promise<string> {
   const token = randomUUID()
   await writeFile(join(stagingDir, TOKEN_FILE), token)
   return token
@@ -147,4 +168,115 @@ export async function writeSwapJournal(stagingDir: string, journal: TreeSwapJour
 export async function readSwapJournal(stagingDir: string): Promise<TreeSwapJournal | undefined> {
   const text = await readFile(join(stagingDir, JOURNAL_FILE), 'utf8').catch(ifMissing(undefined))
   return text === undefined ? undefined : (JSON.parse(text) as TreeSwapJournal)
+}
+
+export interface StagedTree {
+  dir: string
+  /** Identifies the attempt that created the staging directory. */
+  token: string
+}
+
+/** Extracts the recovery point into a staging directory on the destination's file system, and checks it against the index. */
+export async function stageTree(point: TreeRestoreInput, destination: TreeDestination, choice: DriverRestoreOptions): Promise<StagedTree> {
+  const { manifest, context } = point
+  const dir = getStagingDir(destination, manifest.id)
+  await makeScratch(dir)
+  const token = await writeToken(dir)
+  try {
+    await fetchIndex(point, getIndexPath(dir))
+    const picks = await resolveRequestedPaths(choice.parts, () => readIndexFile(getIndexPath(dir)))
+    const tree = await createTreeDir(dir)
+    await extractTree(point, getIndexPath(dir), tree, picks)
+    await requireMatchesIndex(point, dir, picks)
+    if ((await readToken(dir)) !== token) throw staleAttemptError(dir)
+    return { dir, token }
+  } catch (error) {
+    // Do not remove a directory that a later attempt has created under the same name.
+    if ((await readToken(dir)) === token) await removeScratch(dir)
+    throw orCancelled(error, context.signal, `the restore into ${dir}`, dir)
+  }
+}
+
+async function requireMatchesIndex({ context, manifest }: TreeRestoreInput, dir: string, picks: RequestedPaths): Promise<void> {
+  const stagedEntries = scanTree(getTreePath(dir), 'full', context)
+  const assertions = await compareTrees(
+    filterRequestedEntries(readIndexFile(getIndexPath(dir)), picks),
+    picks.whole ? stagedEntries : withoutRoot(stagedEntries),
+    {
+      depth: 'full',
+      whole: picks.whole,
+    },
+  )
+  const failed = assertions.filter(({ ok }) => !ok)
+  if (failed.length === 0) return
+  throw new HoldfastError(
+    'VERIFY_FAILED',
+    `the files in ${getTreePath(dir)} differ from the index: ${failed.map(({ name, actual }) => `${name}: ${actual}`).join('; ')}`,
+    {
+      object: `${manifest.source}/${manifest.id}`,
+    },
+  )
+}
+
+async function* withoutRoot(entries: AsyncIterable<TreeEntry>): AsyncGenerator<TreeEntry> {
+  for await (const entry of entries) if (entry.path !== '.') yield entry
+}
+
+/** Removes the staging directory. If a swap was interrupted between its two renames, first moves the old tree back. */
+export async function removeStagingDir(destination: TreeDestination, id: string): Promise<void> {
+  const dir = getStagingDir(destination, id)
+  const journal = await readSwapJournal(dir)
+  if (journal?.how === 'rename' && !destination.stat)
+    await renameDurably(journal.kept, destination.root).catch((error: NodeJS.ErrnoException) => {
+      if (error.code !== 'ENOENT') throw error
+    })
+  await removeScratch(dir)
+}
+
+export const staleAttemptError = (dir: string): HoldfastError =>
+  new HoldfastError('STORE_CONFLICT', `Cannot continue with ${dir}: another attempt of this restore replaced it`, {
+    object: dir,
+    next: 'start the restore again',
+  })
+
+/**
+ * Throws CONFIRM_MISMATCH unless `confirm` is the fingerprint of the destination. If `getDiff` is given, the error also says what the
+ * restore would change.
+ */
+export async function requireConfirmedDirectory(
+  destination: TreeDestination,
+  manifest: Manifest,
+  confirm: string,
+  getDiff?: () => Promise<RestoreDiff>,
+): Promise<void> {
+  const fingerprint = getDirectoryFingerprint(destination)
+  if (confirm === fingerprint) return
+  const target = `the live folder ${destination.root} has`
+  const refusal = confirmMismatch(manifest, confirm, { fingerprint, target, meaning: 'this is the folder to replace' })
+  if (!getDiff) throw refusal
+  const difference = await getDiff().catch(messageOf)
+  const summary =
+    typeof difference === 'string' ? `Holdfast cannot tell what it would change: ${difference}` : describeDifference(difference)
+  throw new HoldfastError('CONFIRM_MISMATCH', `${refusal.message}. ${summary}`, {
+    object: fingerprint,
+    next: refusal.next,
+    details: { ...refusal.details, ...(typeof difference === 'object' && { difference }) },
+  })
+}
+
+function describeDifference(difference: RestoreDiff): string {
+  const { added, changed, removed, same } = difference
+  return `The restore would add ${added}, change ${changed}, remove ${removed} and leave ${same}: ${formatChangeLines(difference).join(', ') || 'nothing'}`
+}
+
+/** Throws SPACE_SHORT unless the file system has room for the recovery point, plus 4 KiB per file and directory. */
+export async function requireSpace(folder: string, manifest: Manifest): Promise<void> {
+  const counts = getRecordedCounts(manifest.inventory)
+  const needed = manifest.sizeBytes + 4096 * ((counts?.files ?? 0) + (counts?.folders ?? 0))
+  const fileSystem = await statfs(folder).catch(() => statfs(dirname(folder)))
+  const free = Number(fileSystem.bavail) * Number(fileSystem.bsize)
+  if (free >= needed) return
+  throw new HoldfastError('SPACE_SHORT', `Cannot restore into ${folder}: it has ${free} bytes free, and the files may need ${needed}`, {
+    object: folder,
+  })
 }

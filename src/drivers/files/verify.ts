@@ -1,18 +1,18 @@
 /** Verifies a restored tree by indexing it again and comparing the result with the stored index, then runs the user-defined checks. */
+import { lstat, realpath } from 'node:fs/promises'
+import { join, resolve, sep } from 'node:path'
 import { messageOf } from '../../core/errors.ts'
-import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { Manifest, VerificationCheck } from '../../core/records.ts'
+import { run } from '../../process/run.ts'
+import { ifMissing } from '../../storage/missing.ts'
 import { digestOfFile } from '../common/file-digest.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import { archiveTree } from './archive.ts'
-import { runUserChecks } from './assertions.ts'
-import { mergeJoinTrees } from './compare.ts'
-import { type TreeCounts, createTreeCounter, getRecordedCounts } from './count.ts'
-import type { TreeEntry } from './entries.ts'
-import { readIndexFile, getRecordedIndexDigest } from './fill.ts'
+import { type TreeCounts, createTreeCounter, getRecordedCounts } from './capture.ts'
+import { mergeJoinTrees, type TreeEntry } from './entries.ts'
+import { getIndexPath, getRecordedIndexDigest, readIndexFile } from './fill.ts'
 import { type BytePath, formatPathList } from './names.ts'
-import { getIndexPath } from './scratch.ts'
-import { SELECT_ALL } from './selection.ts'
-import { statTree, walkTree } from './walk.ts'
+import { SELECT_ALL, statTree, walkTree } from './selection.ts'
 
 export interface FilesVerifyOptions {
   depth: 'restore' | 'full'
@@ -134,3 +134,44 @@ const checkEqual = (name: string, expected: string, actual: string): Verificatio
   expected,
   actual,
 })
+
+const USER_CHECK_TIMEOUT_MS = 300_000
+
+/** Runs the user-defined checks on a restored tree. A command that cannot be started counts as a failed check. */
+async function runUserChecks(tree: string, assertions: readonly UserDefinedCheck[], signal: AbortSignal): Promise<VerificationCheck[]> {
+  const results: VerificationCheck[] = []
+  for (const { name, path, exists, run: program } of assertions) {
+    signal.throwIfAborted()
+    results.push(
+      Array.isArray(program)
+        ? await checkCommandSucceeds(name, tree, program.map(String), signal)
+        : await checkPathExists(name, tree, String(path), exists === true),
+    )
+  }
+  return results
+}
+
+async function checkPathExists(name: string, tree: string, path: string, shouldExist: boolean): Promise<VerificationCheck> {
+  const describe = (isPresent: boolean) => `${path} is ${isPresent ? '' : 'not '}there`
+  const expected = describe(shouldExist)
+  const full = resolve(tree, path.replace(/^\/+/, ''))
+  if (full !== tree && !full.startsWith(tree + sep)) return { name, ok: false, expected, actual: `${path} is outside the restored folder` }
+  const isPresent = await lstat(full).then(() => true, ifMissing(false))
+  return { name, ok: isPresent === shouldExist, expected, actual: describe(isPresent) }
+}
+
+async function checkCommandSucceeds(
+  name: string,
+  tree: string,
+  [program = '', ...args]: string[],
+  signal: AbortSignal,
+): Promise<VerificationCheck> {
+  const expected = 'exits with 0'
+  try {
+    await run({ program, args, cwd: await realpath(join(tree)) }, { signal, timeoutMs: USER_CHECK_TIMEOUT_MS, maxOutputBytes: 64 * 1024 })
+    return { name, ok: true, expected, actual: expected }
+  } catch (error) {
+    if (signal.aborted) throw error
+    return { name, ok: false, expected, actual: messageOf(error) }
+  }
+}

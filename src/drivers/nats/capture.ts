@@ -3,25 +3,40 @@ import { createOmissions, excludedBy, type OmissionCollector, VANISHED } from '.
 import { HoldfastError } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/duration.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/counts.ts'
+import { sumFacts } from '../common/part.ts'
 import type { ArtifactSink, BackupOutput as CapturedPoint, DriverContext } from '../driver.ts'
-import { type ConsumerInfo, isPermanentConsumer, getStreamServerVersion, type StreamInfo, type StreamState } from './answers.ts'
-import type { NatsSourceConfig } from './config.ts'
-import { averageMessageBytes, type StreamContent, digestStreamContent } from './content.ts'
 import {
-  type StreamObservation,
+  type ConsumerInfo,
+  EXACT_SNAPSHOTS_VERSION,
+  findStream,
+  getStreamServerVersion,
+  isOlder,
+  isPermanentConsumer,
+  type JetStream,
+  listConsumers,
+  listStreams,
+  type NatsEndpoint,
+  type StreamInfo,
+  streamInfo,
+  type StreamState,
+  withJetStream,
+} from './jetstream.ts'
+import type { NatsSourceConfig } from './config.ts'
+import {
+  averageMessageBytes,
   buildConsumerFacts,
+  buildStreamFacts,
   type ConsumerPositions,
   countRemovedMessages,
-  buildStreamFacts,
-  type SubjectSummary,
+  digestStreamContent,
   digestSubjects,
+  type StreamContent,
+  type StreamObservation,
+  type SubjectSummary,
 } from './facts.ts'
-import { findStream, type JetStream, listConsumers, listStreams, type NatsEndpoint, streamInfo, withJetStream } from './jetstream.ts'
 import { type ConsumersRecord, streamFolderName, ROLES, type StreamRecord } from './records.ts'
 import { JOURNAL_STREAM_PREFIX, sortOriginsFirst, selectStreams } from './select.ts'
 import { openSnapshot } from './snapshot.ts'
-import { EXACT_SNAPSHOTS_VERSION, isOlder } from './versions.ts'
 
 interface BackupState {
   js: JetStream

@@ -3,12 +3,22 @@
  *
  * Values are exact if the stream did not change during the backup. Otherwise they are lower and upper bounds.
  */
-import type { ConsumerConfig, ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './answers.ts'
-import { isPermanentConsumer, omitFields } from './answers.ts'
-import type { StreamContent } from './content.ts'
-import { createUnorderedDigest } from '../common/unordered-digest.ts'
-import { digestJson } from './digests.ts'
-import { type JetStream, streamInfo } from './jetstream.ts'
+import { blake3 } from '@napi-rs/blake-hash'
+import canonicalize from 'canonicalize'
+import { createUnorderedDigest } from '../common/file-digest.ts'
+import {
+  API_ERRORS,
+  type ConsumerConfig,
+  type ConsumerInfo,
+  isApiError,
+  isPermanentConsumer,
+  type JetStream,
+  omitFields,
+  type StreamConfig,
+  type StreamInfo,
+  streamInfo,
+  type StreamState,
+} from './jetstream.ts'
 import { describeStreamKind } from './select.ts'
 
 export type StreamFacts = Record<string, string | number>
@@ -135,4 +145,147 @@ export async function digestSubjects(js: JetStream, stream: string): Promise<Sub
     count += page.length
     if (page.length === 0 || count >= (state.num_subjects ?? 0)) return { count, digest: sum.hex() }
   }
+}
+
+export interface StreamContent {
+  messages: number
+  digest: string
+  /** The sequences that the digest covers. */
+  ranges: SequenceRange[]
+}
+
+export interface StreamContentOptions {
+  stream: string
+  first: number
+  last: number
+  /** Average message size. It determines how many messages are read concurrently. */
+  averageBytes: number
+  /** If set, only messages whose sequence passes this filter are included. */
+  only?: (seq: number) => boolean
+  signal: AbortSignal
+  onMessages(count: number): void
+}
+
+interface StoredMessage {
+  subject: string
+  seq: number
+  time: string
+  hdrs?: string
+  data?: string
+}
+
+const READERS = 16
+const IN_FLIGHT_BYTES = 4 * 1024 * 1024
+const SLICES = 256
+
+export const averageMessageBytes = ({ bytes, messages }: Pick<StreamState, 'bytes' | 'messages'>): number =>
+  Math.ceil(bytes / Math.max(1, messages)) || 1
+
+/**
+ * Computes an order-independent digest of a stream's messages: the sum of their BLAKE3 hashes. Uses the message API, which needs no
+ * consumer and therefore does not modify the stream.
+ */
+export async function digestStreamContent(js: JetStream, options: StreamContentOptions): Promise<StreamContent> {
+  const { first, last } = options
+  const ranges = createRanges()
+  const sum = createUnorderedDigest()
+  let messages = 0
+  const take = (message: StoredMessage) => {
+    if (options.only?.(message.seq) === false) return
+    const headers = Buffer.from(message.hdrs ?? '', 'base64')
+    // Skip messages with their own TTL, because they may expire before the comparison.
+    if (/^nats-ttl:/im.test(headers.toString('latin1'))) return
+    sum.addDigest(digestMessage(message, headers))
+    messages += 1
+    ranges.add(message.seq)
+    if (messages % 1000 === 0) options.onMessages(messages)
+  }
+  const size = Math.max(1, Math.ceil((last - first + 1) / SLICES))
+  let next = first
+  const read = async () => {
+    while (next <= last) {
+      const from = next
+      next += size
+      await readSlice(js, options, { from, to: Math.min(from + size - 1, last) }, take)
+    }
+  }
+  const readers = Math.max(1, Math.min(READERS, Math.floor(IN_FLIGHT_BYTES / options.averageBytes)))
+  await Promise.all(Array.from({ length: readers }, read))
+  return { messages, digest: sum.hex(), ranges: ranges.all() }
+}
+
+/** Reads the messages in a sequence range. Each request asks for the next existing message, so gaps need no extra requests. */
+async function readSlice(
+  js: JetStream,
+  { stream, signal }: StreamContentOptions,
+  slice: { from: number; to: number },
+  take: (message: StoredMessage) => void,
+) {
+  for (let seq = slice.from; seq <= slice.to; ) {
+    signal.throwIfAborted()
+    const message = await nextMessage(js, stream, seq)
+    if (!message || message.seq > slice.to) return
+    take(message)
+    seq = message.seq + 1
+  }
+}
+
+async function nextMessage(js: JetStream, stream: string, seq: number): Promise<StoredMessage | undefined> {
+  const request = js.ask<{ message: StoredMessage }>(`STREAM.MSG.GET.${stream}`, { seq, next_by_subj: '>' })
+  return request.then(
+    ({ message }) => message,
+    (error: unknown) => {
+      if (isApiError(error, API_ERRORS.noMessage)) return undefined
+      throw error
+    },
+  )
+}
+
+function digestMessage({ seq, time, subject, data }: StoredMessage, headers: Buffer): string {
+  const head = Buffer.from(`${seq} ${time} ${subject} ${headers.length}\n`)
+  return blake3(Buffer.concat([head, headers, Buffer.from(data ?? '', 'base64')])).toString('hex')
+}
+
+/** Returns the hex BLAKE3 digest of a JSON value, independent of key order. */
+export const digestJson = (value: unknown): string => blake3(Buffer.from(canonicalize(value) ?? '')).toString('hex')
+
+/** An inclusive range of sequences. Sets of sequences are stored as ranges because most streams have few gaps. */
+export type SequenceRange = readonly [number, number]
+
+export function createRanges(): { add(seq: number): void; all(): SequenceRange[] } {
+  // Slices are read concurrently. `add` extends the range that ends at the previous sequence, and `all` joins adjacent ranges.
+  const byEnd = new Map<number, [number, number]>()
+  return {
+    add(seq) {
+      const before = byEnd.get(seq - 1)
+      if (before) {
+        byEnd.delete(seq - 1)
+        before[1] = seq
+        byEnd.set(seq, before)
+      } else byEnd.set(seq, [seq, seq])
+    },
+    all() {
+      const joined: [number, number][] = []
+      for (const [from, to] of [...byEnd.values()].sort((a, b) => a[0] - b[0])) {
+        const last = joined.at(-1)
+        if (last && last[1] + 1 >= from) last[1] = Math.max(last[1], to)
+        else joined.push([from, to])
+      }
+      return joined
+    },
+  }
+}
+
+/** Returns true if `seq` is in one of the ranges, which must be sorted. */
+export function isInRanges(ranges: readonly SequenceRange[], seq: number): boolean {
+  let low = 0
+  let high = ranges.length - 1
+  while (low <= high) {
+    const middle = (low + high) >> 1
+    const [from, to] = ranges[middle] as SequenceRange
+    if (seq < from) high = middle - 1
+    else if (seq > to) low = middle + 1
+    else return true
+  }
+  return false
 }

@@ -1,11 +1,11 @@
 /** Driver for NATS JetStream, which uses native snapshots to back up streams, consumers, key-value buckets and object buckets. */
 import { HoldfastError } from '../../core/errors.ts'
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupStreams } from './capture.ts'
 import type { NatsSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './live.ts'
-import { createSourceEndpoint } from './places.ts'
+import { createSourceEndpoint } from './jetstream.ts'
 import { preflight } from './preflight.ts'
 import { restoreScratch } from './restore.ts'
 import { destroyScratch } from './server.ts'

@@ -3,10 +3,22 @@
  *
  * It sends raw API requests, because the `nats` package has no snapshot support and adds its own fields to configurations.
  */
-import { connect, type ConnectionOptions, ErrorCode, type NatsConnection, NatsError } from 'nats'
+import { readFile } from 'node:fs/promises'
+import {
+  type Authenticator,
+  connect,
+  type ConnectionOptions,
+  credsAuthenticator,
+  ErrorCode,
+  type NatsConnection,
+  NatsError,
+  nkeyAuthenticator,
+} from 'nats'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import type { ConsumerInfo, JetStreamPage, StreamInfo } from './answers.ts'
+import type { DriverDependencies } from '../driver.ts'
+import type { NatsSourceConfig } from './config.ts'
 
 export interface JetStream {
   nc: NatsConnection
@@ -161,3 +173,160 @@ async function listAllPages<T, P extends JetStreamPage>(
     })
   })
 }
+
+/** A `mirror` or `sources` entry. The API types here declare only the fields that the driver reads; other fields pass through. */
+export interface StreamSource {
+  name: string
+  opt_start_seq?: number
+  opt_start_time?: string
+  filter_subject?: string
+  external?: { api: string; deliver?: string }
+  [field: string]: unknown
+}
+
+export interface StreamConfig {
+  name: string
+  subjects?: string[]
+  storage: 'file' | 'memory'
+  retention: 'limits' | 'interest' | 'workqueue'
+  max_age: number
+  max_bytes: number
+  num_replicas: number
+  duplicate_window?: number
+  allow_msg_ttl?: boolean
+  mirror?: StreamSource
+  sources?: StreamSource[]
+  metadata?: Record<string, string>
+  [field: string]: unknown
+}
+
+export interface StreamState {
+  messages: number
+  bytes: number
+  first_seq: number
+  last_seq: number
+  first_ts: string
+  last_ts: string
+  num_subjects?: number
+  num_deleted?: number
+  deleted?: number[] | null
+  subjects?: Record<string, number> | null
+  consumer_count: number
+}
+
+export interface StreamInfo {
+  config: StreamConfig
+  state: StreamState
+  created: string
+  cluster?: { name?: string; replicas?: unknown[] | null }
+  sources?: { name: string; seq?: number; filter_subject?: string; external?: unknown; subject_transforms?: unknown }[] | null
+}
+
+export interface JetStreamPage {
+  total: number
+  offset: number
+  limit: number
+  /** Names of streams or consumers that did not respond to the list request. */
+  missing?: string[] | null
+}
+
+export interface ConsumerConfig {
+  name?: string
+  durable_name?: string
+  deliver_policy: string
+  inactive_threshold?: number
+  metadata?: Record<string, string>
+  [field: string]: unknown
+}
+
+interface SequencePair {
+  consumer_seq: number
+  stream_seq: number
+}
+
+export interface ConsumerInfo {
+  name: string
+  config: ConsumerConfig
+  delivered: SequencePair
+  ack_floor: SequencePair
+  num_ack_pending: number
+}
+
+/** Returns the version of the server that hosts the stream. It is available only in the stream's metadata. */
+export const getStreamServerVersion = ({ config }: StreamInfo): string | undefined => config.metadata?.['_nats.ver']
+
+/** Returns true if the consumer is durable and does not expire when it is inactive. */
+export const isPermanentConsumer = ({ config }: ConsumerInfo): boolean => Boolean(config.durable_name) && !config.inactive_threshold
+
+/** Returns a copy of `config` without the given fields. */
+export const omitFields = <T extends Record<string, unknown>>(config: T, fields: readonly string[]): T =>
+  Object.fromEntries(Object.entries(config).filter(([field]) => !fields.includes(field))) as T
+
+type Secrets = Pick<DriverDependencies, 'secret'>
+
+export function createSourceEndpoint(config: NatsSourceConfig, wiring: Secrets): NatsEndpoint {
+  return {
+    servers: config.servers.join(', '),
+    domain: config.jsDomain,
+    options: async () => ({ servers: config.servers, ...(await resolveCredentials(config, wiring)), ...(await resolveTlsOptions(config)) }),
+  }
+}
+
+async function resolveCredentials(config: NatsSourceConfig, { secret }: Secrets): Promise<ConnectionOptions> {
+  const { token, user, password, nkeySeed, credentials } = config
+  if (token !== undefined) return { token: await secret(token) }
+  if (user !== undefined) return { user, pass: password === undefined ? '' : await secret(password) }
+  const bytes = async (reference: string) => new TextEncoder().encode(await secret(reference))
+  if (nkeySeed !== undefined) return { authenticator: createAuthenticator('nkeySeed', nkeyAuthenticator, await bytes(nkeySeed)) }
+  if (credentials !== undefined) return { authenticator: createAuthenticator('credentials', credsAuthenticator, await bytes(credentials)) }
+  return {}
+}
+
+/** Validates a key before connecting. The client's own error is discarded because it might contain the secret. */
+function createAuthenticator(key: string, make: (bytes: Uint8Array) => Authenticator, bytes: Uint8Array): Authenticator {
+  const authenticator = make(bytes)
+  try {
+    authenticator('nonce')
+    return authenticator
+  } catch {
+    throw new HoldfastError('CONFIG_INVALID', `${key} of the source does not have the right form`, {
+      object: key,
+      next: key === 'nkeySeed' ? 'give the seed of a user, which begins with SU' : 'give the whole contents of a .creds file',
+    })
+  }
+}
+
+async function resolveTlsOptions({ tls, servers }: NatsSourceConfig): Promise<ConnectionOptions> {
+  if (!tls) return servers.some((server) => server.startsWith('tls://')) ? { tls: {} } : {}
+  for (const file of Object.values(tls)) {
+    await readFile(file).catch((error: unknown) => {
+      throw new HoldfastError('CONFIG_INVALID', `Cannot read ${file}: ${messageOf(error)}`, { object: file, cause: error })
+    })
+  }
+  return { tls }
+}
+
+/** Returns the version that `program --version` prints, such as `2.15.2`. */
+export async function programVersion(program: string, signal?: AbortSignal): Promise<string> {
+  const { stdout } = await run({ program, args: ['--version'] }, { signal })
+  const found = /v?(\d+\.\d+\.\d+)/.exec(stdout)?.[1]
+  if (found) return found
+  throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+}
+
+/**
+ * Compares major and minor versions only. Snapshot formats and configuration fields change between those, and older servers cannot read
+ * newer snapshots.
+ */
+export function isOlder(version: string, than: string): boolean {
+  const [left, right] = [version, than].map((text) => text.split('.').map((part) => Number.parseInt(part, 10)))
+  const [major, minor] = [0, 1].map((index) => (left?.[index] ?? 0) - (right?.[index] ?? 0)) as [number, number]
+  return major < 0 || (major === 0 && minor < 0)
+}
+
+/** First version whose snapshots exclude later messages and support memory streams. */
+export const EXACT_SNAPSHOTS_VERSION = '2.15'
+/** First version in which a sourcing stream detects that its origin was recreated. */
+export const ORIGIN_DETECTION_VERSION = '2.15'
+/** Oldest supported version. It introduced stream metadata, which holds the restore marker. */
+export const MIN_SERVER_VERSION = '2.10'

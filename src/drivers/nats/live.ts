@@ -6,18 +6,15 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { requireConfirmed } from '../common/confirm.ts'
 import type { InPlaceRestore, DriverRestoreOptions } from '../driver.ts'
-import type { StreamInfo } from './answers.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { digestJson } from './digests.ts'
-import { getClusterName, type JetStream, listStreams, type NatsEndpoint, withJetStream } from './jetstream.ts'
-import { readJournal } from './journal.ts'
+import { digestJson } from './facts.ts'
+import { getClusterName, type JetStream, listStreams, type NatsEndpoint, type StreamInfo, withJetStream } from './jetstream.ts'
 import { createLastSequenceLookup, requireSafeFollowers } from './origins.ts'
-import { doSubjectsOverlap } from './overlap.ts'
 import { getStreamRecords, selectStreamsToRestore } from './records.ts'
 import { findNewerSnapshot, requireSpace, restoreScratch } from './restore.ts'
 import { selectStreams } from './select.ts'
 import { destroyScratch } from './server.ts'
-import { replaceStreams } from './swap.ts'
+import { readJournal, replaceStreams } from './swap.ts'
 import { verify } from './verify.ts'
 
 export function createInPlaceRestore(config: NatsSourceConfig, endpoint: NatsEndpoint): InPlaceRestore {
@@ -181,4 +178,15 @@ async function findExistingScratchDir({ scratchDir = tmpdir() }: NatsSourceConfi
     () => scratchDir,
     () => tmpdir(),
   )
+}
+
+/** Returns true if one subject can match both patterns. NATS forbids this for two streams of the same account. */
+export function doSubjectsOverlap(a: string, b: string): boolean {
+  const [left, right] = [a.split('.'), b.split('.')]
+  for (let index = 0; ; index += 1) {
+    const [one, other] = [left[index], right[index]]
+    if (one === undefined || other === undefined) return one === other
+    if (one === '>' || other === '>') return true
+    if (one !== other && one !== '*' && other !== '*') return false
+  }
 }

@@ -6,11 +6,18 @@
  */
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { StreamConfig, StreamInfo, StreamSource } from './answers.ts'
+import {
+  isOlder,
+  type JetStream,
+  listStreams,
+  ORIGIN_DETECTION_VERSION,
+  type StreamConfig,
+  type StreamInfo,
+  streamInfo,
+  type StreamSource,
+} from './jetstream.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { type JetStream, listStreams, streamInfo } from './jetstream.ts'
 import type { ConsumersRecord } from './records.ts'
-import { isOlder, ORIGIN_DETECTION_VERSION } from './versions.ts'
 
 type SourcePosition = ConsumersRecord['sources'][number]
 

@@ -1,11 +1,19 @@
 /** Read-only checks that a NATS backup can succeed. */
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { getStreamServerVersion, type StreamInfo } from './answers.ts'
+import {
+  EXACT_SNAPSHOTS_VERSION,
+  getStreamServerVersion,
+  isOlder,
+  listStreams,
+  MIN_SERVER_VERSION,
+  type NatsEndpoint,
+  programVersion,
+  type StreamInfo,
+  withJetStream,
+} from './jetstream.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { listStreams, type NatsEndpoint, withJetStream } from './jetstream.ts'
 import { filterByPattern, selectStreams } from './select.ts'
-import { EXACT_SNAPSHOTS_VERSION, isOlder, MIN_SERVER_VERSION, programVersion } from './versions.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

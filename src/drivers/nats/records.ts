@@ -3,8 +3,8 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records.ts'
 import type { ArtifactSource } from '../driver.ts'
-import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './answers.ts'
-import type { SequenceRange } from './ranges.ts'
+import type { ConsumerInfo, StreamConfig, StreamInfo, StreamState } from './jetstream.ts'
+import type { SequenceRange } from './facts.ts'
 
 /** Artifact roles of a stream. */
 export const ROLES = { snapshot: 'stream', answer: 'stream-config', consumers: 'consumers' } as const

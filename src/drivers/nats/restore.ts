@@ -6,10 +6,8 @@ import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput } from '../driver.ts'
 import type { NatsSourceConfig } from './config.ts'
-import { recreateMissingConsumers } from './consumers.ts'
-import type { JetStream } from './jetstream.ts'
-import { loadStream } from './load.ts'
-import { listChangedFields, toScratchStreamConfig } from './quiet.ts'
+import { listChangedFields, loadStream, recreateMissingConsumers, toScratchStreamConfig } from './load.ts'
+import { isOlder, type JetStream, programVersion } from './jetstream.ts'
 import {
   type ConsumersRecord,
   getStreamArtifacts,
@@ -19,7 +17,6 @@ import {
   selectStreamsToRestore,
 } from './records.ts'
 import { connectCommand, destroyScratch, makeScratch, scratchUrl, startScratch, withScratch } from './server.ts'
-import { isOlder, programVersion } from './versions.ts'
 
 /** Details of a restored stream that verification needs and the manifest lacks. They are stored in the scratch directory. */
 export interface StreamRestoreDetails extends Pick<ConsumersRecord, 'compared'> {

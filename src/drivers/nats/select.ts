@@ -1,5 +1,5 @@
 /** Selects the streams that belong to a source and orders them for backup and restore. */
-import type { StreamConfig, StreamInfo } from './answers.ts'
+import type { StreamConfig, StreamInfo } from './jetstream.ts'
 import type { NatsSourceConfig } from './config.ts'
 
 /** Name prefix of the journal streams that a restore in place creates. They are never backed up. */

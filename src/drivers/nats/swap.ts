@@ -5,23 +5,31 @@
  * then opened to clients. An interrupted commit can resume: markers in the stream metadata identify finished streams, and a journal on the
  * server lists the streams that may be deleted.
  */
+import { randomBytes } from 'node:crypto'
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
 import { createMarkedDir, removeMarkedDir } from '../common/own-folder.ts'
-import type { StreamConfig, StreamInfo } from './answers.ts'
-import { compareStream } from './compare.ts'
-import { recreateMissingConsumers } from './consumers.ts'
-import { API_ERRORS, findStream, isApiError, isClustered, type JetStream, listStreams } from './jetstream.ts'
-import { type NatsRestoreJournal, type RestoreMarkers, createMarkers, readJournal, removeJournal, writeJournal } from './journal.ts'
-import { loadStream } from './load.ts'
-import { buildOperatorNotes } from './notes.ts'
+import type { InPlaceCommitContext, InPlaceCommitResult } from '../driver.ts'
+import { digestJson } from './facts.ts'
+import {
+  API_ERRORS,
+  findStream,
+  isApiError,
+  isClustered,
+  isPermanentConsumer,
+  type JetStream,
+  listStreams,
+  type StreamConfig,
+  type StreamInfo,
+  type StreamState,
+} from './jetstream.ts'
+import { isolateStreamConfig, listChangedFields, loadStream, recreateMissingConsumers, RESTORE_MARKER_KEY } from './load.ts'
 import { withResumeSequences, type LastSequenceLookup, createLastSequenceLookup, repositionFollowers } from './origins.ts'
-import { listChangedFields, RESTORE_MARKER_KEY, isolateStreamConfig } from './quiet.ts'
-import { type ConsumersRecord, readStoredStream, type StoredStream, selectStreamsToRestore } from './records.ts'
-import { sortOriginsFirst } from './select.ts'
+import { type ConsumersRecord, readStoredStream, selectStreamsToRestore, type StoredStream } from './records.ts'
+import { JOURNAL_STREAM_PREFIX, sortOriginsFirst } from './select.ts'
+import { compareStream } from './verify.ts'
 
 export interface ReplaceStreamsOptions {
   js: JetStream
@@ -187,3 +195,101 @@ async function activateStream(work: ReplaceState, config: StreamConfig, record: 
   notes.push(...told)
   if (changedFields.length > 0) notes.push(`the server changed ${changedFields.join(', ')} of ${config.name}`)
 }
+
+/**
+ * State of a restore in place, stored in a small stream on the server so that any worker can resume. It is written before the first stream
+ * is deleted.
+ */
+export interface NatsRestoreJournal {
+  confirm: string
+  /** Streams that may be deleted, mapped to their creation times. A stream recreated since then does not match and is kept. */
+  replaced: Record<string, string>
+}
+
+export interface RestoreMarkers {
+  /** Metadata value while the stream is being restored. It is unique to this attempt. */
+  begun: string
+  done: string
+  isBegun(info: StreamInfo): boolean
+  isDone(info: StreamInfo): boolean
+}
+
+/** Creates the markers for stream metadata. They include the recovery point and the confirmation, so other restores do not match. */
+function createMarkers(manifest: Manifest, confirm: string): RestoreMarkers {
+  const restore = `${manifest.source}/${manifest.id} ${digestJson(confirm).slice(0, 16)}`
+  const done = `${restore} done`
+  const markOf = ({ config }: StreamInfo) => config.metadata?.[RESTORE_MARKER_KEY]
+  return {
+    begun: `${restore} begun ${randomBytes(6).toString('hex')}`,
+    done,
+    isBegun: (info) => markOf(info)?.startsWith(`${restore} begun `) ?? false,
+    isDone: (info) => markOf(info) === done,
+  }
+}
+
+const journalStreamName = ({ id }: Manifest): string => `${JOURNAL_STREAM_PREFIX}${id}`
+
+/** Returns the journal that an earlier attempt wrote for this recovery point, if any. */
+export async function readJournal(js: JetStream, manifest: Manifest): Promise<NatsRestoreJournal | undefined> {
+  const name = journalStreamName(manifest)
+  const found = await findStream(js, name)
+  if (!found || found.state.messages === 0) return undefined
+  return js.ask<{ message: { data: string } }>(`STREAM.MSG.GET.${name}`, { seq: found.state.last_seq }).then(
+    ({ message }) => JSON.parse(Buffer.from(message.data, 'base64').toString('utf8')) as NatsRestoreJournal,
+    (error: unknown) => {
+      if (isApiError(error, API_ERRORS.noMessage)) return undefined
+      throw error
+    },
+  )
+}
+
+/** Writes the journal, replacing any journal left by an abandoned restore. */
+async function writeJournal(js: JetStream, manifest: Manifest, journal: NatsRestoreJournal): Promise<void> {
+  const name = journalStreamName(manifest)
+  const subject = `_holdfast.journal.${manifest.source}.${manifest.id}`
+  await removeJournal(js, manifest)
+  const replicas = isClustered(js) ? 3 : 1
+  const config = { name, subjects: [subject], storage: 'file', retention: 'limits', num_replicas: replicas, max_msgs: 1 }
+  // Fall back to one replica if the cluster has fewer than three servers.
+  await js.ask(`STREAM.CREATE.${name}`, config).catch(() => js.ask(`STREAM.CREATE.${name}`, { ...config, num_replicas: 1 }))
+  const stored = await js.nc.request(subject, JSON.stringify(journal), { timeout: 10_000 })
+  const { stream } = stored.json<{ stream?: string }>()
+  if (stream !== name) throw new Error(`${name} did not keep what was written into it: ${stored.string()}`)
+}
+
+async function removeJournal(js: JetStream, manifest: Manifest): Promise<void> {
+  await js.ask(`STREAM.DELETE.${journalStreamName(manifest)}`).catch((error: unknown) => {
+    if (!isApiError(error, API_ERRORS.streamNotFound)) throw error
+  })
+}
+
+interface RestoredStream {
+  config: StreamConfig
+  state: StreamState
+  record: ConsumersRecord
+}
+
+/** Returns notes for the operator about the side effects of replacing these streams. */
+function buildOperatorNotes(streams: readonly RestoredStream[]): string[] {
+  const named = (which: (one: RestoredStream) => boolean) => streams.filter(which).map(({ config }) => config.name)
+  const about = (names: string[], say: (names: string) => string) => (names.length === 0 ? [] : [say(names.join(', '))])
+  return [
+    ...about(
+      named(({ config }) => !config.mirror && config.duplicate_window !== 0),
+      (names) => `message ids from before the restore are forgotten: messages that a publisher repeats are stored twice (${names})`,
+    ),
+    ...about(named(hasExpiredMessages), (names) => `messages older than the max_age of their stream are deleted at once: ${names}`),
+    ...about(
+      named(({ record }) => record.consumers.some((consumer) => !isPermanentConsumer(consumer))),
+      (names) => `consumers that are not durable, or expire when unused, may be missing: their clients create them again (${names})`,
+    ),
+    ...about(
+      named(({ record }) => record.consumers.some(({ num_ack_pending }) => num_ack_pending > 0)),
+      (names) => `messages that were delivered but not acknowledged may be delivered again: ${names}`,
+    ),
+    'streams in other accounts and domains that copy from these will import everything again: Holdfast cannot see them',
+  ]
+}
+
+const hasExpiredMessages = ({ config: { max_age }, state }: RestoredStream): boolean =>
+  max_age > 0 && state.messages > 0 && Date.parse(state.first_ts) + max_age / 1e6 < Date.now()

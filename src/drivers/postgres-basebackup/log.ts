@@ -2,10 +2,8 @@
 import { HoldfastError } from '../../core/errors.ts'
 import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, formatLsn, parseSegmentName } from '../../core/wal.ts'
 import { listWalFiles, readPostgresArchive } from '../../wal/contents.ts'
-import { readWalWithFallback } from '../../wal/elsewhere.ts'
-import { fetchWal, type FetchableWalArchive } from '../../wal/fetch.ts'
-import { parseWalName } from '../../wal/names.ts'
-import { findWalRecord } from '../../wal/record.ts'
+import { type FetchableWalArchive, fetchWal, readWalWithFallback } from '../../wal/fetch.ts'
+import { findWalRecord, parseWalName } from '../../wal/names.ts'
 import type { WalArchive } from '../postgres-physical/engine.ts'
 
 export interface PushedWalArchive extends WalArchive {

@@ -6,8 +6,7 @@
  */
 import { closeSync, openSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
-import { summarizeBackupManifest } from './backup-manifest.ts'
-import { createTarReader } from './tar-reader.ts'
+import { createTarReader, summarizeBackupManifest } from './backup-manifest.ts'
 
 const CHUNK_BYTES = 256 * 1024
 

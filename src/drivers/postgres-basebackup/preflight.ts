@@ -1,9 +1,8 @@
 /** Read-only checks of a cluster before a backup with pg_basebackup. */
 import { parseDurationSeconds } from '../../core/duration.ts'
 import type { PreflightResult } from '../driver.ts'
-import { checkCollations } from '../postgres-common/collations.ts'
+import { checkClusterExtensions, checkCollations } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { checkClusterExtensions } from '../postgres-common/extensions.ts'
 import { parseMajorVersion } from '../postgres-common/programs.ts'
 import { checkArchiveHealth, readArchiveHealth } from '../postgres-physical/archive-health.ts'
 import { checkDataChecksums, readContentVersions, describeServer, checkFunctionPrivileges } from '../postgres-physical/preflight.ts'

@@ -8,7 +8,7 @@ import type { Command } from '../../process/command.ts'
 import { nodeCommand } from '../../process/compile-cache.ts'
 import type { ArtifactSink, BackupRequest, DriverContext } from '../driver.ts'
 import { pgEnvironment } from '../postgres-common/words.ts'
-import { sessionName } from '../postgres-common/watch-sessions.ts'
+import { sessionName } from '../postgres-common/session.ts'
 import type { BackupManifestSummary } from './backup-manifest.ts'
 
 /** Artifact role of the tar archives. They are listed in the order that pg_combinebackup expects. */

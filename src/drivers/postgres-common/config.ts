@@ -1,6 +1,6 @@
 /** Configuration fields shared by all PostgreSQL sources. */
 import { z } from 'zod'
-import { checkNameSchema, commonSourceFields, buildVerifySchema } from '../../config/schema/every-source.ts'
+import { checkNameSchema, commonSourceFields, buildVerifySchema } from '../../config/schema/copies.ts'
 import { binDir, name, osUser, secret } from '../../config/schema/values.ts'
 
 /** Zod fields that each PostgreSQL driver spreads into its source schema. */

@@ -3,9 +3,8 @@ import { readFile } from 'node:fs/promises'
 import pg from 'pg'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
-import { beginSession, startupOptions } from './session.ts'
+import { beginSession, sessionName, setSessionQuery, startupOptions } from './session.ts'
 import { describeConnection, parseConnection, type ConnectionParams } from './words.ts'
-import { sessionName, setSessionQuery } from './watch-sessions.ts'
 
 export { describeConnection, formatConnection, parseConnection, pgEnvironment, withDatabase, type ConnectionParams } from './words.ts'
 

@@ -4,12 +4,8 @@
  */
 import type { DatabaseContent } from '../../core/records.ts'
 import type { Client } from './connect.ts'
-import { type Relation, listRelations, type TableSelection } from './relations.ts'
-import { measureLargeObjects } from './large-objects.ts'
+import { listRelations, type Relation, selectionCondition, type TableSelection } from './relations.ts'
 import { hashSchema, type SchemaHashOptions } from './schema-hash.ts'
-import { listSequences, readSequenceValues } from './sequences.ts'
-
-export { readSequences } from './sequences.ts'
 
 export interface ContentOptions {
   /** Defaults to the whole database. */
@@ -132,4 +128,130 @@ async function measureTable(client: Client, { kind, name }: Relation, depth: Con
     `select count(*)::text as rows, ${digest} as digest from ${kind === 'table' ? 'only ' : ''}${name} as holdfast_row`,
   )
   return { rows: Number(rows[0]?.rows), digest: rows[0]?.digest ?? '' }
+}
+
+/** Bytes of a large object to read at a time. */
+const LARGE_OBJECT_CHUNK_BYTES = 1_048_576
+const LARGE_OBJECTS_PER_QUERY = 10_000
+
+const CHUNK_DIGEST_SQL =
+  "pg_catalog.hashtextextended(oid::text || ':' || at::text || ':' || pg_catalog.encode(chunk, 'hex') collate \"C\", 0)"
+
+/**
+ * Returns the count and a combined digest of all large objects.
+ *
+ * Uses the large-object functions instead of `pg_largeobject`: only a superuser may read that catalog, and its pages can differ between
+ * equal objects (a hole is restored as zeros). Only objects that fill their first chunk are opened to get their length, because each open
+ * object makes opening the next one slower.
+ */
+export async function measureLargeObjects(
+  client: Client,
+  depth: 'counts' | 'digests' = 'digests',
+): Promise<DatabaseContent['largeObjects']> {
+  const {
+    rows: [counted],
+  } = await client.query<{ count: string }>('select count(*)::text as count from pg_catalog.pg_largeobject_metadata')
+  const count = Number(counted?.count)
+  if (count === 0 || depth === 'counts') return { count, digest: '' }
+  let sum = 0n
+  for (let after = '0'; ; ) {
+    const {
+      rows: [found],
+    } = await client.query<{ digest: string | null; last: string | null; long: string[] }>(
+      `with next as materialized (select oid from pg_catalog.pg_largeobject_metadata where oid > $1::oid order by oid limit ${LARGE_OBJECTS_PER_QUERY})
+       select sum(${CHUNK_DIGEST_SQL})::text as digest, max(oid::int8)::text as last,
+         coalesce(pg_catalog.array_agg(oid::text) filter (where pg_catalog.length(chunk) = ${LARGE_OBJECT_CHUNK_BYTES}), '{}') as long
+       from (select oid, 0 as at, pg_catalog.lo_get(oid, 0, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk from next offset 0) as first`,
+      [after],
+    )
+    if (!found?.last) return { count, digest: String(sum) }
+    sum += BigInt(found.digest ?? 0)
+    for (const oid of found.long) sum += await digestRemainingChunks(client, oid)
+    after = found.last
+  }
+}
+
+async function digestRemainingChunks(client: Client, oid: string): Promise<bigint> {
+  const { rows } = await client.query<{ digest: string }>(
+    `with opened as materialized (select pg_catalog.lo_open($1::oid, 262144) as handle),
+       sized as materialized (select pg_catalog.lo_lseek64(handle, 0, 2) as bytes, handle from opened),
+       closed as materialized (select bytes, pg_catalog.lo_close(handle) from sized),
+       chunks as (select $1::oid as oid, at, pg_catalog.lo_get($1::oid, at, ${LARGE_OBJECT_CHUNK_BYTES}) as chunk
+                  from closed, pg_catalog.generate_series(${LARGE_OBJECT_CHUNK_BYTES}::int8, bytes - 1, ${LARGE_OBJECT_CHUNK_BYTES}) as at)
+     select coalesce(sum(${CHUNK_DIGEST_SQL}), 0)::text as digest from chunks`,
+    [oid],
+  )
+  return BigInt(rows[0]?.digest ?? 0)
+}
+
+export interface SequenceDefinition {
+  name: string
+  increment: string
+}
+
+/** Lists the selected sequences. As in pg_dump, a sequence that a column owns is selected with its table. */
+async function listSequences(client: Client, selection: TableSelection = {}): Promise<SequenceDefinition[]> {
+  const values: string[] = []
+  const { rows } = await client.query<SequenceDefinition>(
+    `select format('%I.%I', qn.nspname, q.relname) as name, s.seqincrement::text as increment
+     from pg_catalog.pg_sequence s
+       join pg_catalog.pg_class q on q.oid = s.seqrelid
+       join pg_catalog.pg_namespace qn on qn.oid = q.relnamespace
+       left join pg_catalog.pg_depend owned on owned.classid = 'pg_catalog.pg_class'::regclass and owned.objid = q.oid and owned.objsubid = 0
+         and owned.refclassid = 'pg_catalog.pg_class'::regclass and owned.refobjsubid > 0 and owned.deptype in ('a', 'i')
+       join pg_catalog.pg_class c on c.oid = coalesce(owned.refobjid, q.oid)
+       join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+     where q.relpersistence <> 't' and qn.nspname !~ '^pg_' and qn.nspname <> 'information_schema'
+       and not exists (select from pg_catalog.pg_depend d where d.classid = 'pg_catalog.pg_class'::regclass and d.objid in (q.oid, c.oid) and d.deptype = 'e')
+       and ${selectionCondition(selection, values)}
+     order by 1`,
+    values,
+  )
+  return rows
+}
+
+/**
+ * Returns the next value and increment of each selected sequence, by qualified name. Sequences are not transactional, so these are the
+ * current values even inside a snapshot.
+ */
+export async function readSequences(client: Client, selection: TableSelection = {}): Promise<DatabaseContent['sequences']> {
+  return readSequenceValues(client, await listSequences(client, selection))
+}
+
+const SEQUENCES_PER_QUERY = 200
+
+/** Returns for each sequence the value that the next `nextval` call would return. */
+async function readSequenceValues(client: Client, sequences: readonly SequenceDefinition[]): Promise<DatabaseContent['sequences']> {
+  const found: DatabaseContent['sequences'] = {}
+  for (let at = 0; at < sequences.length; at += SEQUENCES_PER_QUERY) {
+    const some = sequences.slice(at, at + SEQUENCES_PER_QUERY)
+    const { rows } = await client.query<{ index: number; next: string }>(
+      some
+        .map(
+          ({ name, increment }, index) =>
+            `select ${index} as index, (last_value::numeric + case when is_called then ${increment} else 0 end)::text as next from ${name}`,
+        )
+        .join(' union all '),
+    )
+    for (const { index, next } of rows) {
+      const sequence = some[index]
+      if (sequence) found[sequence.name] = { value: next, increment: sequence.increment }
+    }
+  }
+  return found
+}
+
+/**
+ * Combines two readings of the sequences into ranges. Returns `before`, with `until` set to the later value for each sequence that changed.
+ */
+export function mergeSequenceReadings(
+  before: DatabaseContent['sequences'],
+  after: DatabaseContent['sequences'],
+): DatabaseContent['sequences'] {
+  return Object.fromEntries(
+    Object.entries(before).map(([name, sequence]) => {
+      const until = after[name]?.value
+      return [name, until === undefined || until === sequence.value ? sequence : { ...sequence, until }]
+    }),
+  )
 }

@@ -4,22 +4,17 @@
  *
  * An instance can be found again after a worker crash. Stopping it leaves no processes or shared memory.
  */
-import { access, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { access, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../../process/in-folder.ts'
+import { createUsageProbe } from '../../process/proc.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
-import { removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
-import { linkShortPath, shortPath } from '../common/short-path.ts'
-import { createUsageProbe } from '../../process/usage.ts'
 import { currentWatchdog } from '../../process/watchdog.ts'
-import { changeOwner, makePostgresFolder, resolvePostgresUser } from './folder.ts'
-import { readPreloadLibraries } from './preload.ts'
-import { parseMajorVersion, readDataDirVersion } from './programs.ts'
-import { processesIn, signalAll, stopProcessesIn, type FolderProcess } from '../../process/in-folder.ts'
 import { ifMissing } from '../../storage/missing.ts'
-
-export { makePostgresFolder, makeScratchFolder, resolvePostgresUser } from './folder.ts'
+import { createMarkedDir, linkShortPath, removeMarkedDir, requireMarkedDir, shortPath } from '../common/own-folder.ts'
+import { parseMajorVersion, readDataDirVersion } from './programs.ts'
 
 export interface InstanceOptions {
   dataDir: string
@@ -267,4 +262,76 @@ async function startError(dataDir: string, logFile: string, cause: unknown): Pro
 
 function quoteForShell(word: string): string {
   return `'${word.replace(/'/g, `'\\''`)}'`
+}
+
+/**
+ * Returns the OS user to run PostgreSQL programs as. PostgreSQL refuses to run as root, so a root worker uses `osUser` (default
+ * `postgres`). Any other worker cannot switch users and gets undefined.
+ */
+export function resolvePostgresUser(osUser: string | undefined): string | undefined {
+  return process.getuid?.() === 0 ? (osUser ?? 'postgres') : undefined
+}
+
+/**
+ * Creates a scratch folder that is marked as Holdfast's and owned by the PostgreSQL OS user.
+ *
+ * @throws SOURCE_UNFIT if that user cannot write to the folder, usually because a parent folder is not accessible.
+ */
+export async function makeScratchFolder(dir: string, osUser?: string): Promise<void> {
+  const user = resolvePostgresUser(osUser)
+  await createMarkedDir(dir, user)
+  if (!user) return
+  const reached = await run({ program: 'test', args: ['-w', dir], user, cwd: '/' }, { accept: [0, 1] })
+  if (reached.exitCode !== 0) {
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot use ${dir}: the user ${user} may not enter it`, {
+      object: dir,
+      next: `make every folder above it accessible (chmod o+x), or choose another scratchDir`,
+    })
+  }
+}
+
+/** Creates a folder with mode 0700, owned by the PostgreSQL OS user. Missing parents are created too. */
+export async function makePostgresFolder(path: string, osUser?: string): Promise<void> {
+  await mkdir(path, { recursive: true, mode: 0o700 })
+  const user = resolvePostgresUser(osUser)
+  if (user) await changeOwner(user, path)
+}
+
+/** Changes the owner of `path`, without recursing or following symbolic links. Requires root. */
+export async function changeOwner(user: string, path: string): Promise<void> {
+  await run({ program: 'chown', args: ['--no-dereference', user, path] })
+}
+
+/** Libraries that only observe the server. Any other library could affect systems outside the restored instance. */
+const SAFE_PRELOAD_LIBRARIES = ['pg_stat_statements', 'pgaudit']
+/** File in the data directory that lists the libraries to preload at every start. */
+const PRELOAD_FILE = 'holdfast.preload'
+
+/**
+ * Records the `shared_preload_libraries` for an isolated instance, because some extensions cannot be created or used without their library.
+ * Selects the safe libraries that the source had and that are installed on this machine.
+ *
+ * @param versions - The manifest's versions, with keys such as `extension pgaudit`.
+ * @param more - Additional libraries to allow. The caller must prevent their side effects.
+ */
+export async function configurePreloadLibraries(
+  dataDir: string,
+  binDir: string,
+  versions: Readonly<Record<string, string>>,
+  more: readonly string[] = [],
+): Promise<void> {
+  const wanted = [...SAFE_PRELOAD_LIBRARIES, ...more].filter((name) => versions[`extension ${name}`] !== undefined)
+  const installed = wanted.length > 0 ? await listInstalledLibraries(binDir) : []
+  await writeFile(join(dataDir, PRELOAD_FILE), wanted.filter((name) => installed.includes(`${name}.so`)).join())
+}
+
+export const readPreloadLibraries = (dataDir: string): Promise<string> => readFile(join(dataDir, PRELOAD_FILE), 'utf8').catch(() => '')
+
+/** The library folder differs between packages and builds. It is recognized by `plpgsql.so`, which every server has. */
+async function listInstalledLibraries(binDir: string): Promise<string[]> {
+  for (const folder of ['lib', 'lib/postgresql', 'lib64/pgsql']) {
+    const found = await readdir(join(binDir, '..', folder)).catch(() => [] as string[])
+    if (found.includes('plpgsql.so')) return found
+  }
+  return []
 }

@@ -2,7 +2,7 @@
 import { glob, readFile, realpath, stat } from 'node:fs/promises'
 import { delimiter, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { findProgram } from '../../process/find.ts'
+import { findProgram } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 
 /** A source or site configuration whose `binDir` has been resolved. */

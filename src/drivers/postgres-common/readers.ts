@@ -1,4 +1,5 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { type Client, closeSession, connect } from './connect.ts'
 
 /** Open sessions that all see the same snapshot. */
@@ -87,4 +88,19 @@ async function exportSnapshot(client: Client): Promise<string> {
 
 async function importSnapshot(client: Client, snapshot: string): Promise<void> {
   await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
+}
+
+/** Converts a lock timeout in a Holdfast session or in pg_dump to a SOURCE_LOCKED error. Returns any other error unchanged. */
+export function translateLockTimeout(error: unknown, server: string): unknown {
+  // 55P03 is lock_not_available. pg_dump's error quotes the LOCK TABLE statement that failed.
+  const table = /LOCK TABLE (.+) IN ACCESS SHARE MODE/.exec(messageOf(error))?.[1]
+  if ((error as { code?: string }).code !== '55P03' && table === undefined) return error
+  return new HoldfastError(
+    'SOURCE_LOCKED',
+    `Cannot read ${table ?? 'a table'} of ${server}: another session keeps it locked: ${messageOf(error)}`,
+    {
+      object: table ?? server,
+      cause: error,
+    },
+  )
 }

@@ -6,9 +6,7 @@ import { type BackupHooks, backUpDatabase as captureLogical } from '../postgres-
 import { withTablesOnly } from '../postgres-common/session.ts'
 import type { DumpPart } from '../postgres-logical/dump.ts'
 import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
-import { waitForSettledSequence } from './horizon.ts'
-import { describeLog, readEventLog } from './log.ts'
-import { readWatermarks } from './watermarks.ts'
+import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } from './log.ts'
 
 export interface EventsSource {
   /** Name of the source in the configuration. */

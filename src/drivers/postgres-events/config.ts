@@ -3,7 +3,7 @@
  * log).
  */
 import { z } from 'zod'
-import { checkNameSchema, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/every-source.ts'
+import { checkNameSchema, buildSchedulesSchema, buildVerifySchema } from '../../config/schema/copies.ts'
 import { command, duration, name } from '../../config/schema/values.ts'
 import type { WithPrograms } from '../postgres-common/programs.ts'
 import { type LogicalSourceConfig, logicalSource } from '../postgres-logical/config.ts'

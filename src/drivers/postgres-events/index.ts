@@ -1,11 +1,11 @@
 /** Driver for an event store on PostgreSQL. It restores the whole store, the store up to an event number, or individual lenses. */
-import type { DriverDependencies, SourceDriver } from '../driver.ts'
+import type { BackupImporter, DriverDependencies, SourceDriver } from '../driver.ts'
 import { destroyInstance } from '../postgres-common/instance.ts'
 import { markWalPosition } from '../postgres-common/mark.ts'
+import { createDumpImporter } from '../postgres-logical/adopt.ts'
 import { resolveDumpPrograms, resolveRestorePrograms } from '../postgres-logical/programs.ts'
-import { createEventsImporter } from './adopt.ts'
 import { backUpEventStore } from './capture.ts'
-import type { EventsSourceConfig } from './config.ts'
+import { type EventsSourceConfig, toLogicalConfig } from './config.ts'
 import { createEventsInPlaceRestore } from './live.ts'
 import { preflight } from './preflight.ts'
 import { planEventRecovery, restore } from './restore.ts'
@@ -43,4 +43,15 @@ export function createPostgresEvents(config: EventsSourceConfig, connection: str
     adoption: createEventsImporter(config, connection),
     live: createEventsInPlaceRestore(config, connection),
   }
+}
+
+/**
+ * Imports existing dumps of the whole event store. They have no record of the settled event number, so they can be restored only in full.
+ */
+function createEventsImporter(config: EventsSourceConfig, connection: string): BackupImporter {
+  const { table, outbox, watermarks } = config.events
+  return createDumpImporter(toLogicalConfig(config), connection, {
+    tables: [table, outbox.table, watermarks.table],
+    warnings: ['it does not say up to which event its log is complete, so it can be restored only as a whole'],
+  })
 }

@@ -3,7 +3,7 @@ import type { DriverContext, PreflightResult } from '../driver.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
 import { preflightDatabase as preflightLogical } from '../postgres-logical/preflight.ts'
 import { type EventsSourceConfig, toLogicalConfig, type ResolvedEventsConfig } from './config.ts'
-import { findEventSequence } from './horizon.ts'
+import { findEventSequence } from './log.ts'
 import { quoteQualifiedName } from './names.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]

@@ -4,6 +4,7 @@
  * Supports formats 1.14 to 1.16 (PostgreSQL 12 to 18). Later formats are parsed like 1.16.
  */
 import { isUtf8 } from 'node:buffer'
+import { open } from 'node:fs/promises'
 import { quoteIdentifier } from '../postgres-common/sql.ts'
 
 export type ArchiveSection = 'pre-data' | 'data' | 'post-data'
@@ -68,7 +69,7 @@ const FORMATS = { custom: 1, directory: 3 } as const
 class NeedMoreBytes extends Error {}
 const NEED_MORE_BYTES = new NeedMoreBytes()
 
-export class UnknownArchiveError extends Error {}
+class UnknownArchiveError extends Error {}
 
 /** An archive stores an integer as a sign byte followed by four bytes. */
 export const NUMBER_BYTES = 5
@@ -208,3 +209,31 @@ function readEntry(cursor: Cursor, { minor, format }: ArchiveHeader, patch: Patc
 }
 
 const OFFSET_BYTES = 8
+
+const READ_CHUNK_BYTES = 1024 * 1024
+
+/**
+ * Patches the statements of an archive file in place and returns its TOC. Returns undefined if the format is unsupported or the TOC is
+ * truncated.
+ */
+export async function patchArchiveFile(path: string, patch: PatchSql): Promise<readonly TocEntry[] | undefined> {
+  const file = await open(path, 'r+')
+  try {
+    const head = createTocParser(patch)
+    let written = 0
+    for (let from = 0; ; ) {
+      const { buffer, bytesRead } = await file.read(Buffer.alloc(READ_CHUNK_BYTES), 0, READ_CHUNK_BYTES, from)
+      if (bytesRead === 0) return undefined
+      from += bytesRead
+      const taken = head.take(buffer.subarray(0, bytesRead))
+      await file.write(taken.head, 0, taken.head.length, written)
+      written += taken.head.length
+      if (taken.rest) return head.entries
+    }
+  } catch (error) {
+    if (error instanceof UnknownArchiveError) return undefined
+    throw error
+  } finally {
+    await file.close()
+  }
+}

@@ -1,9 +1,12 @@
 /** Measures a pg_dump archive in one pass: row counts and digests per table, large objects, sequences and a hash of the definitions. */
+import { createHash } from 'node:crypto'
+import { closeSync, openSync, readFileSync, readSync } from 'node:fs'
+import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { RowDigest } from '../postgres-common/row-digest.ts'
-import { parseCopyTarget, type TocEntry, NUMBER_BYTES, createTocParser } from './archive-head.ts'
-import { type SchemaStats, measureSchema } from './definitions.ts'
+import { normaliseArrayCasts } from '../postgres-common/schema-hash.ts'
 import { blankAttverOptions } from '../postgres-common/server-notes.ts'
+import { createTocParser, NUMBER_BYTES, parseCopyTarget, type TocEntry } from './archive-head.ts'
 
 export interface DumpStats extends SchemaStats {
   /** Keyed by SQL name. `columns` is the SQL column list in the order of the dumped rows. */
@@ -159,7 +162,7 @@ function readArchiveNumber(view: DataView, at: number): number {
  * Returns the statistics by table name, including empty tables. Partitions that are hashed on an enum are loaded through their parent,
  * because enum values hash differently in each database. They are counted as one table.
  */
-export function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
+function groupDigestsByTable(entries: readonly TocEntry[], digests: ReadonlyMap<number, RowDigest>): DumpStats['tables'] {
   const found = new Map<string, { columns: string; digest: RowDigest }>()
   for (const { id, kind, copy } of entries) {
     if (kind !== 'TABLE DATA') continue
@@ -176,7 +179,7 @@ export function groupDigestsByTable(entries: readonly TocEntry[], digests: Reado
  * Creates an order-independent digest of large objects: the sum of the first 64 bits of each object's BLAKE3, computed over its OID and
  * content.
  */
-export function createLargeObjectDigest() {
+function createLargeObjectDigest() {
   let count = 0
   let sum = 0n
   let hasher = new Blake3Hasher()
@@ -193,3 +196,157 @@ export function createLargeObjectDigest() {
     all: (): DumpStats['largeObjects'] => ({ count, digest: count === 0 ? '' : sum.toString(16).padStart(16, '0') }),
   }
 }
+
+const READ_CHUNK_BYTES = 1024 * 1024
+
+/** Measures a dump in the directory format, which has a table of contents and one file per table. */
+export function measureDirectoryDump(folder: string, onContents: (entries: readonly TocEntry[]) => void): DumpStats {
+  const head = createTocParser(() => {})
+  if (!head.take(readFileSync(join(folder, 'toc.dat'))).rest) throw new Error(`the table of contents in ${folder} is cut off`)
+  const contents = head.entries
+  onContents(contents)
+  const buffer = Buffer.from(new ArrayBuffer(READ_CHUNK_BYTES))
+  const tables = new Map<number, RowDigest>()
+  const objects = createLargeObjectDigest()
+  let bytes = 0
+  const readFile = (name: string, use: (chunk: Buffer) => void): void => {
+    const file = openSync(join(folder, name), 'r')
+    try {
+      for (let length = readSync(file, buffer); length > 0; length = readSync(file, buffer)) {
+        bytes += length
+        use(buffer.subarray(0, length))
+      }
+    } finally {
+      closeSync(file)
+    }
+  }
+  for (const { id, kind, file } of contents) {
+    if (kind === 'TABLE DATA') {
+      const digest = new RowDigest()
+      tables.set(id, digest)
+      readFile(file, (chunk) => digest.update(new DataView(chunk.buffer, chunk.byteOffset, chunk.length), 0, chunk.length))
+    }
+    if (kind !== 'BLOBS') continue
+    for (const line of readFileSync(join(folder, file), 'utf8').split('\n')) {
+      const [oid, name] = line.split(' ')
+      if (name === undefined) continue
+      objects.begin(Number(oid))
+      readFile(name, objects.update)
+      objects.end()
+    }
+  }
+  return { ...measureSchema(contents), tables: groupDigestsByTable(contents, tables), largeObjects: objects.all(), bytes }
+}
+
+export interface SchemaStats {
+  /** SHA-256 of the definitions, stable across a dump and restore. Empty for a data-only archive. */
+  schema: string
+  /** The hash as older recovery points recorded it, with CHECK constraints left where pg_dump prints them. */
+  formerSchema: string
+  /** Sequence state by SQL name. */
+  sequences: Record<string, { last: string; called: boolean }>
+  /** Sequence increments by SQL name. They come from the definitions, not from the data. */
+  increments: Record<string, string>
+  /** SQL names of the tables that use INHERITS. A restore may move the inherited columns to the front. */
+  heirs: string[]
+}
+
+function measureSchema(entries: readonly TocEntry[]): SchemaStats {
+  const defined = entries.filter(isDefinition)
+  return {
+    schema: hashDefinitions(defined.flatMap(splitCheckConstraints)),
+    formerSchema: hashDefinitions(defined),
+    sequences: parseSequenceValues(entries),
+    increments: parseSequenceIncrements(entries),
+    heirs: entries.flatMap(({ kind, sql }) => (kind === 'TABLE' && INHERITING_TABLE.exec(sql)?.[1]) || []),
+  }
+}
+
+type Definition = Pick<TocEntry, 'kind' | 'schema' | 'name' | 'owner' | 'sql'>
+
+function hashDefinitions(definitions: readonly Definition[]): string {
+  const statements = definitions.map(({ kind, schema, name, owner, sql }) =>
+    hashStrings([kind, schema, name, owner, normaliseDefinition(sql, kind === 'TABLE' && INHERITING_TABLE.test(sql))]),
+  )
+  return statements.length === 0 ? '' : hashStrings(statements.sort())
+}
+
+const CHECK_INSIDE = /,\n {4}(CONSTRAINT (?:"(?:[^"]|"")+"|\S+) CHECK [\s\S]*?)(?=,\n {4}CONSTRAINT |\n\))/g
+const CHECK_ADDED = /^ALTER TABLE (.+)\n {4}ADD (CONSTRAINT [\s\S]*) NOT VALID;\n$/
+
+/**
+ * Splits CHECK constraints into separate definitions. A constraint that existing rows violate is restored as NOT VALID, and pg_dump then
+ * prints it after its table instead of inside it.
+ */
+function splitCheckConstraints(definition: Definition): Definition[] {
+  const { kind, sql } = definition
+  const check = ([table = '', text = '']: (string | undefined)[]) => ({ ...definition, kind: 'CHECK', name: table, sql: text })
+  const added = kind === 'CHECK CONSTRAINT' && CHECK_ADDED.exec(sql)
+  if (added) return [check(added.slice(1))]
+  const table = kind === 'TABLE' && /^CREATE (?:UNLOGGED )?TABLE (.+) \($/m.exec(sql)?.[1]
+  if (!table) return [definition]
+  const inside = [...sql.matchAll(CHECK_INSIDE)].map(([, text]) => check([table, text]))
+  return [{ ...definition, sql: sql.replace(CHECK_INSIDE, '') }, ...inside]
+}
+
+const hashStrings = (parts: readonly string[]): string => createHash('sha256').update(JSON.stringify(parts)).digest('hex')
+
+const NON_DEFINITION_KINDS = new Set([
+  'ENCODING',
+  'STDSTRINGS',
+  'SEARCHPATH',
+  'TABLE DATA',
+  'SEQUENCE SET',
+  'MATERIALIZED VIEW DATA',
+  'STATISTICS DATA',
+  'BLOB',
+  'BLOBS',
+  'BLOB METADATA',
+])
+
+/** Excludes the database itself, which may be restored under another name, and large objects, which count as data. */
+function isDefinition({ kind, name }: TocEntry): boolean {
+  return (
+    !NON_DEFINITION_KINDS.has(kind) &&
+    !/^DATABASE( PROPERTIES)?$/.test(kind) &&
+    !(METADATA_KINDS.has(kind) && /^(DATABASE|LARGE OBJECTS?) /.test(name))
+  )
+}
+const METADATA_KINDS = new Set(['ACL', 'COMMENT', 'SECURITY LABEL'])
+
+const INHERITING_TABLE = /^CREATE (?:UNLOGGED )?TABLE (.+) \($[\s\S]*^INHERITS \(/m
+
+function normaliseDefinition(sql: string, anyOrder: boolean): string {
+  // A foreign key that existing rows violate is restored as NOT VALID.
+  const lines = sql.split('\n').map((line) => normaliseArrayCasts(line.trimEnd()).replace(/( FOREIGN KEY .*) NOT VALID;$/, '$1;'))
+  if (anyOrder)
+    return lines
+      .map((line) => line.replace(/,$/, ''))
+      .sort()
+      .join('\n')
+  return lines.filter((line) => line !== '').join('\n')
+}
+
+function parseSequenceValues(entries: readonly TocEntry[]): SchemaStats['sequences'] {
+  const found = entries.flatMap(({ kind, sql }): [string, SchemaStats['sequences'][string]][] => {
+    if (kind !== 'SEQUENCE SET') return []
+    const [, name, last = '', called] = SETVAL.exec(sql) ?? []
+    if (name === undefined) throw new Error(`the archive sets a sequence in an unknown way: ${sql}`)
+    return [[name.replaceAll("''", "'"), { last, called: called === 'true' }]]
+  })
+  return Object.fromEntries(found.sort(([a], [b]) => (a < b ? -1 : 1)))
+}
+
+const SETVAL = /setval\('((?:[^']|'')+)', (-?\d+), (true|false)\)/
+
+function parseSequenceIncrements(entries: readonly TocEntry[]): SchemaStats['increments'] {
+  return Object.fromEntries(
+    entries.flatMap(({ kind, sql }) => {
+      const [, name, increment] = (kind === 'SEQUENCE' && SEQUENCE_DEFINITION.exec(sql)) || []
+      return name !== undefined && increment !== undefined ? [[name, increment]] : []
+    }),
+  )
+}
+
+/** Matches a standalone sequence or the sequence of an identity column. */
+const SEQUENCE_DEFINITION = /^(?:CREATE (?:UNLOGGED )?SEQUENCE|\s+SEQUENCE NAME) (.+)$[\s\S]*?^\s+INCREMENT BY (-?\d+)$/m

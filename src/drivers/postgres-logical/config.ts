@@ -1,6 +1,6 @@
 /** Configuration of a postgres-logical source. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/every-source.ts'
+import { buildSchedulesSchema } from '../../config/schema/copies.ts'
 import { postgresSourceFields } from '../postgres-common/config.ts'
 
 /** Schema of a source with `driver: postgres-logical`. */

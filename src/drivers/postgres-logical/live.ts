@@ -8,20 +8,27 @@ import { HoldfastError } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import { orCancelled } from '../common/cancelled.ts'
-import { keepDirAlive, removeAbandonedDirs } from '../common/forgotten.ts'
+import { keepDirAlive, removeAbandonedDirs } from '../common/own-folder.ts'
 import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
 import { type Client, describeConnection, withClient, withDatabase } from '../postgres-common/connect.ts'
 import { quoteIdentifier, appendIdentifierSuffix } from '../postgres-common/sql.ts'
 import { readRecordedSource } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import { cronOmittedWarning, hasCron, isCronEntry } from './pg-cron.ts'
-import { findSplitArchive } from './pieces.ts'
+import { findSplitArchive } from './cut.ts'
 import { type ResolvedLogicalConfig, resolveLoadPrograms } from './programs.ts'
-import { copyDatabaseProperties, copyDatabaseSettings, copyTablespace, dropDatabase } from './properties.ts'
+import {
+  copyDatabaseProperties,
+  copyDatabaseSettings,
+  copyTablespace,
+  describeReplicationEffects,
+  describeStoppedSubscriptions,
+  dropDatabase,
+  dropSlots,
+  swapDatabaseNames,
+} from './swap.ts'
 import { MISSING_WARNING, NOT_VALID_WARNING } from './second-pass.ts'
 import { requireServerSpace } from '../postgres-common/server-space.ts'
-import { dropSlots, describeReplicationEffects, describeStoppedSubscriptions } from './slots.ts'
-import { swapDatabaseNames } from './swap.ts'
 import { checkContent } from './verify.ts'
 import { listIncompleteObjects } from './views.ts'
 

@@ -4,22 +4,26 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { Command } from '../../process/command.ts'
-import { withDatabase } from '../postgres-common/connect.ts'
+import type { ArtifactSource } from '../driver.ts'
+import { type Client, withDatabase } from '../postgres-common/connect.ts'
 import { programEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
-import { type TocEntry, type ArchiveSection, qualifiedEntryName } from './archive-head.ts'
-import { patchArchiveFile } from './correct-archive.ts'
-import { type FreezableArchive, withFreeze } from './freeze.ts'
-import { selectLargeTables, loadTableInParallel, selectTablesToSplit } from './large-tables.ts'
-import { isIndexOrConstraint, restoreInParallel } from './parallel.ts'
-import { findSplitArchive } from './pieces.ts'
+import { type ArchiveSection, hasInserts, isLoadedDirectly, patchArchiveFile, qualifiedEntryName, type TocEntry } from './archive-head.ts'
+import { findSplitArchive, readTocEntries, sizesByEntry } from './cut.ts'
+import { type FreezableArchive, loadTableInParallel, selectLargeTables, selectTablesToSplit, withFreeze } from './large-tables.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
-import { runPgRestore } from './refused.ts'
-import { matchRejectedDefinitions } from './refused-definitions.ts'
-import { prepareReload } from './refused-rows.ts'
-import { reloadRows } from './reload-rows.ts'
-import { isDataOfTables, isDataKind, resolveTableNames } from './rows-of.ts'
-import { type ArchiveToc, MISSING_ROWS_WARNING, retryDefinitions, formatMissingWarnings, NOT_VALID_WARNING } from './second-pass.ts'
+import { matchRejectedDefinitions, prepareReload, runPgRestore } from './refused.ts'
+import {
+  type ArchiveToc,
+  formatMissingWarnings,
+  hasNoLoadedRows,
+  type LoadTarget,
+  MISSING_ROWS_WARNING,
+  NOT_VALID_WARNING,
+  reloadRows,
+  retryDefinitions,
+  withLoadSession,
+} from './second-pass.ts'
 
 export interface ArchiveLoadOptions {
   config: ResolvedLogicalConfig
@@ -181,3 +185,133 @@ export function loadEnvironment(load: ArchiveLoadOptions, more: Record<string, s
     ...more,
   })
 }
+
+/**
+ * Restores rows, indexes and constraints with parallel jobs, and returns the entries that remain to be restored, in their original order.
+ *
+ * The jobs' error messages interleave, so after an error the catalog is queried to find out which entries succeeded. Only entries that can
+ * be checked in this way run in parallel.
+ *
+ * @param restore - Resolves to false if the server rejected anything.
+ */
+async function restoreInParallel(
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  restore: (chosen: readonly TocEntry[]) => Promise<boolean>,
+): Promise<readonly TocEntry[]> {
+  const slow = entries.filter((entry) => (entry.kind === 'TABLE DATA' ? isLoadedAtomically(entry) : isIndexOrConstraint(entry)))
+  if (slow.length < 2) return entries
+  const chosen = await withLoadSession(target, (client) => filterCheckable(client, slow))
+  if (chosen.length < 2) return entries
+  const done = new Set((await restore(chosen)) ? chosen : await withLoadSession(target, (client) => filterRestored(client, chosen)))
+  return entries.filter((entry) => !done.has(entry))
+}
+
+const isIndexOrConstraint = ({ kind, sql }: TocEntry): boolean => /^INDEX|^(?:FK )?CONSTRAINT/.test(kind) && !sql.startsWith('ALTER DOMAIN')
+
+/** True if the table is loaded by one COPY of its own, so it ends up with all of its rows or none. */
+const isLoadedAtomically = (entry: TocEntry): boolean => !hasInserts(entry) && isLoadedDirectly(entry)
+
+/**
+ * Excludes entries whose success cannot be checked: tables that already have rows, names that may be in another encoding, and objects whose
+ * tablespace is missing.
+ */
+async function filterCheckable(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
+  const { rows } = await client.query<{ utf8: boolean; tablespaces: string[] }>(
+    `select getdatabaseencoding() = 'UTF8' as utf8, array(select spcname::text from pg_tablespace where spcname ~ '^[ -~]+$') as tablespaces`,
+  )
+  const [{ utf8, tablespaces }] = rows as [(typeof rows)[number]]
+  const fit = entries.filter(
+    ({ schema, name, tablespace }) => (utf8 || /^[ -~]+$/.test(schema + name)) && (!tablespace || tablespaces.includes(tablespace)),
+  )
+  const unused = await matchEntryIds(client, fit, UNUSED_TABLES)
+  return fit.filter(({ kind, id }) => kind !== 'TABLE DATA' || unused.has(id))
+}
+
+/** Returns the entries that exist in the database. INDEX ATTACH entries are never returned, because repeating them is harmless. */
+async function filterRestored(client: Client, entries: readonly TocEntry[]): Promise<TocEntry[]> {
+  const existing = await matchEntryIds(client, entries, EXISTING_KEYS)
+  for (const entry of entries) if (entry.kind === 'TABLE DATA' && !(await hasNoLoadedRows(client, entry))) existing.add(entry.id)
+  return entries.filter(({ id }) => existing.has(id))
+}
+
+/** Excludes extension tables, which triggers may fill. */
+const UNUSED_TABLES = `select 'TABLE DATA', relnamespace, relname::text from pg_class where relkind = 'r' and pg_relation_size(oid) = 0
+  and oid not in (select unnest(extconfig) from pg_extension)`
+/** Excludes the foreign keys that the server adds for partitions, because their generated names may equal the name of an entry. */
+const EXISTING_KEYS = `select 'INDEX', relnamespace, relname::text from pg_class where relkind in ('i', 'I') union all
+  select case contype when 'f' then 'FK CONSTRAINT' else 'CONSTRAINT' end, relnamespace, relname || ' ' || conname
+  from pg_constraint join pg_class on pg_class.oid = conrelid where contype <> 'f' or conparentid = 0`
+
+/** Returns the ids of the entries that match a row of `objects`, a query for kind, schema and name in the archive's format. */
+async function matchEntryIds(client: Client, entries: readonly TocEntry[], objects: string): Promise<Set<number>> {
+  // Group instead of joining. The catalog has no statistics yet, so a join could compare every object with every entry.
+  const { rows } = await client.query<{ id: number }>(
+    `select unnest(array_agg(id) filter (where id is not null)) as id from (
+       select * from unnest($1::int[], $2::text[], $3::text[], $4::text[]) union all
+       select null, kind, (select nspname from pg_namespace where oid = schema), name from (${objects}) object (kind, schema, name)
+     ) either (id, kind, schema, name) group by kind, schema, name having count(id) * 2 = count(*)`,
+    (['id', 'kind', 'schema', 'name'] as const).map((field) => entries.map((entry) => entry[field])),
+  )
+  return new Set(rows.map(({ id }) => id))
+}
+
+const DATA_KINDS = new Set(['TABLE DATA', 'BLOBS', 'BLOB METADATA', 'MATERIALIZED VIEW DATA'])
+const isDataKind = (kind: string): boolean => DATA_KINDS.has(kind)
+
+/**
+ * Resolves table names to qualified names, and adds their partitions and inheriting tables. A name is `schema.table`, or just the table if
+ * that is unique.
+ *
+ * @throws INPUT_INVALID if a name is unknown or ambiguous.
+ */
+function resolveTableNames(
+  entries: readonly TocEntry[],
+  names: readonly string[],
+  { source, id }: Pick<Manifest, 'source' | 'id'>,
+): Set<string> {
+  const tables = entries.filter(({ kind }) => kind === 'TABLE')
+  // For an extension's table, a dump has only the data entry.
+  const known = [...tables, ...entries.filter(({ kind }) => kind === 'TABLE DATA')]
+  const found = new Set<string>()
+  for (const name of names) {
+    const [, schema, table] = (QUALIFIED_NAME.exec(name) ?? []).map((part) => part && parseIdentifier(part))
+    const called = [...new Set(known.filter((one) => one.name === table && one.schema === (schema ?? one.schema)).map(qualifiedEntryName))]
+    const [one] = called
+    if (!one || called.length > 1)
+      throw new HoldfastError('INPUT_INVALID', `${source}/${id} has ${called.length > 1 ? 'several tables' : 'no table'} ${name}`, {
+        object: name,
+        next: `write it as holdfast show ${source} ${id} lists it. If it was dropped before this backup, name an older recovery point: holdfast list ${source}`,
+      })
+    found.add(one)
+  }
+  const byId = new Map(tables.map((table) => [table.id, qualifiedEntryName(table)]))
+  const links = entries
+    .filter(({ kind }) => kind === 'TABLE' || kind === 'TABLE ATTACH')
+    .flatMap((entry) => entry.needs.map((needed) => ({ parent: byId.get(needed), child: qualifiedEntryName(entry) })))
+  const children = Map.groupBy(links, ({ parent }) => parent)
+  for (const table of found) for (const { child } of children.get(table) ?? []) found.add(child)
+  return found
+}
+
+const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
+  entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
+
+/** Returns the ids of the data entries for the named tables. */
+export function findDataEntryIds(entries: readonly TocEntry[], names: readonly string[], manifest: Manifest): Set<number> {
+  const tables = resolveTableNames(entries, names, manifest)
+  return new Set(entries.filter((entry) => isDataOfTables(tables, entry)).map(({ id }) => id))
+}
+
+/** Returns the fraction of the dump, from 0 to 1, that must be read to restore the named tables. */
+export async function estimateDumpFraction(manifest: Manifest, source: ArtifactSource, names: readonly string[]): Promise<number> {
+  const pieces = findSplitArchive(manifest)
+  if (!pieces) return 1
+  const sizes = sizesByEntry(pieces.data)
+  const ids = [...findDataEntryIds(await readTocEntries(pieces, source), names, manifest)]
+  return ids.flatMap((id) => sizes.get(id) ?? []).reduce((sum, bytes) => sum + bytes, 0) / manifest.sizeBytes
+}
+
+const QUALIFIED_NAME = /^(?:("(?:[^"]|"")+"|[^".]+)\.)?("(?:[^"]|"")+"|[^".]+)$/
+const parseIdentifier = (part: string): string =>
+  part.startsWith('"') ? part.slice(1, -1).replaceAll('""', '"') : part.replace(/[A-Z]/g, (letter) => letter.toLowerCase())

@@ -14,9 +14,8 @@ import { quoteIdentifier } from '../postgres-common/sql.ts'
 import type { TocEntry } from './archive-head.ts'
 import { type ArchiveLoadOptions, loadEnvironment, NO_TRIGGERS } from './load-archive.ts'
 import { TRANSIENT_ERROR } from './refused.ts'
-import { type ReloadOptions, reloadRows } from './reload-rows.ts'
-import { ScriptCursor, findSectionOffsets } from './script-cursor.ts'
-import { type RejectedDefinition, retryDefinitions } from './second-pass.ts'
+import { type RejectedDefinition, type ReloadOptions, reloadRows, retryDefinitions } from './second-pass.ts'
+import { ScriptCursor, findSectionOffsets } from './script.ts'
 
 /** A byte range of the script, and the session settings to apply first. */
 interface ScriptRange {

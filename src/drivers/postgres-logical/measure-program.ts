@@ -13,10 +13,9 @@
 import { existsSync, readFileSync, readSync, renameSync, writeFileSync, writeSync } from 'node:fs'
 import { messageOf } from '../../core/errors.ts'
 import { RowDigest } from '../postgres-common/row-digest.ts'
-import { TruncatedArchiveError, createArchiveReader } from './archive.ts'
+import { createArchiveReader, measureDirectoryDump, TruncatedArchiveError } from './archive.ts'
 import { createSplitter } from './cut.ts'
 import type { TocEntry } from './archive-head.ts'
-import { measureDirectoryDump } from './archive-folder.ts'
 
 const CHUNK = 256 * 1024
 /** The answer that dump-stats.ts writes to let the dump continue. */

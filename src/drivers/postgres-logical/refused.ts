@@ -7,6 +7,18 @@
 import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
+import type { Client } from '../postgres-common/connect.ts'
+import { quoteIdentifier } from '../postgres-common/sql.ts'
+import { hasInserts, isLoadedDirectly, loadTargetName, qualifiedEntryName, type TocEntry } from './archive-head.ts'
+import {
+  deleteLoadedRows,
+  hasNoLoadedRows,
+  type LoadTarget,
+  type MissingObject,
+  queryByName,
+  type RejectedDefinition,
+  withLoadSession,
+} from './second-pass.ts'
 
 export interface RestoreRejection {
   error: string
@@ -60,4 +72,78 @@ function parseRejections(message: string): RestoreRejection[] {
   const { quoted, plain } = LOAD_STATEMENT.exec(statement)?.groups ?? {}
   const unfilled = quoted?.replaceAll('""', '"') ?? plain
   return [...ofRows, unfilled === undefined ? { error, statement } : { error, table: unfilled }]
+}
+
+/**
+ * Matches rejected statements to their TOC entries. `again` has the definitions to retry, and `unknown` has the errors that match no entry.
+ */
+export function matchRejectedDefinitions(
+  entries: readonly TocEntry[],
+  refused: readonly RestoreRejection[],
+): { again: RejectedDefinition[]; unknown: MissingObject[] } {
+  const bySql = new Map(entries.map((entry) => [entry.sql.trim(), entry]))
+  const again = new Map<TocEntry, RejectedDefinition>()
+  const unknown: MissingObject[] = []
+  for (const { statement, error } of refused) {
+    if (statement === undefined) continue
+    const entry = bySql.get(statement)
+    if (entry) again.set(entry, { entry, error, statement: statementWithOwner(entry) })
+    else if (!(SETS_OWNER.test(statement) && MISSING_OBJECT.test(error))) unknown.push({ statement, error })
+  }
+  return { again: [...again.values()], unknown }
+}
+
+const SETS_OWNER = /^ALTER .* OWNER TO /s
+const MISSING_OBJECT = /^(?!role ).* (?:does not exist|is only a shell)/
+const DROP_OWNED_OBJECT =
+  /^DROP ((?:AGGREGATE|COLLATION|CONVERSION|DOMAIN|EVENT TRIGGER|FOREIGN|FUNCTION|MATERIALIZED VIEW|OPERATOR|PROCEDURAL LANGUAGE|PROCEDURE|PUBLICATION|SCHEMA|SEQUENCE|SERVER|STATISTICS|SUBSCRIPTION|TABLE|TEXT SEARCH|TYPE|VIEW) .*?)(?: CASCADE)?;\s*$/s
+
+/** Appends ALTER … OWNER TO, as pg_restore does. An archive does not store that statement. */
+function statementWithOwner({ sql, drop = '', owner }: TocEntry): string {
+  const object = DROP_OWNED_OBJECT.exec(drop)?.[1]
+  return object === undefined || owner === '' ? sql.trim() : `${sql.trim()}\nALTER ${object} OWNER TO ${quoteIdentifier(owner)};`
+}
+
+/**
+ * Determines which data entries must be loaded again. The database is queried, because pg_restore names tables without their schema, and a
+ * quoted row can imitate any name.
+ *
+ * On return, the tables in `again` have no loaded rows. `unknown` has the errors that a retry cannot fix.
+ */
+export async function prepareReload(
+  target: LoadTarget,
+  entries: readonly TocEntry[],
+  refused: readonly RestoreRejection[],
+): Promise<{ again: TocEntry[]; unknown: MissingObject[] }> {
+  const { TABLE: tables = [], 'TABLE DATA': data = [] } = Object.groupBy(entries, ({ kind }) => kind)
+  // A missing table has already been reported.
+  const alreadyReported = new Set(tables.map(({ schema, name }) => `relation "${schema}.${name}" does not exist`))
+  const ofRows = refused.filter(({ statement, error }) => statement === undefined && !alreadyReported.has(error))
+  const again = new Set<TocEntry>()
+  const unknown: MissingObject[] = []
+  for (const [table, refusals] of Map.groupBy(ofRows, (one) => one.table)) {
+    const called = data.filter(({ name }) => name === table)
+    const found = await withLoadSession(target, (client) => resetFailedTables(client, called, data))
+    for (const entry of found) again.add(entry)
+    const entry = called.length === 1 ? called[0] : undefined
+    // Rejected INSERT statements produce one error each, so report at most one error per table.
+    const most = table === undefined ? refusals.length : Math.max(called.length, 1)
+    unknown.push(...refusals.slice(found.length, most).map((one) => ({ ...one, entry })))
+  }
+  return { again: data.filter((entry) => again.has(entry)), unknown }
+}
+
+/**
+ * Returns the entries whose tables have no loaded rows, after deleting partial loads. Rows that are loaded through a parent may land in any
+ * partition, so all its partitions are emptied.
+ */
+async function resetFailedTables(client: Client, called: readonly TocEntry[], data: readonly TocEntry[]): Promise<TocEntry[]> {
+  const parents = new Set(called.filter((entry) => !isLoadedDirectly(entry)).map(loadTargetName))
+  const empty: TocEntry[] = []
+  for (const entry of new Set([...called, ...data.filter((one) => parents.has(loadTargetName(one)))])) {
+    if ((await queryByName(client, 'select where to_regclass($1) is not null', [qualifiedEntryName(entry)])).length === 0) continue
+    if (hasInserts(entry) || !isLoadedDirectly(entry)) await deleteLoadedRows(client, entry)
+    if (await hasNoLoadedRows(client, entry)) empty.push(entry)
+  }
+  return empty
 }

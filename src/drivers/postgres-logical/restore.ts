@@ -10,6 +10,7 @@ import { formatConnection, withClient } from '../postgres-common/connect.ts'
 import { longRunningEnvironment } from '../postgres-common/session.ts'
 import { databaseArgument } from '../postgres-common/words.ts'
 import {
+  configurePreloadLibraries,
   destroyInstance,
   makePostgresFolder,
   makeScratchFolder,
@@ -17,13 +18,12 @@ import {
   scratchSocketDir,
   startInstance,
 } from '../postgres-common/instance.ts'
-import { configurePreloadLibraries } from '../postgres-common/preload.ts'
 import { quoteIdentifier } from '../postgres-common/sql.ts'
 import { readRecordedSource } from './facts.ts'
 import { loadDatabase, loadRoles } from './load.ts'
 import { allowCron, hasCron } from './pg-cron.ts'
 import type { ResolvedLogicalConfig } from './programs.ts'
-import { estimateDumpFraction } from './rows-of.ts'
+import { estimateDumpFraction } from './load-archive.ts'
 
 /** Kept small so that WAL files are recycled, because they share the disk with the restored database. */
 const WAL_MB = 256

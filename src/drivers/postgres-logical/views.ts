@@ -5,9 +5,8 @@
  */
 import { messageOf } from '../../core/errors.ts'
 import type { Client } from '../postgres-common/connect.ts'
-import { patchArchiveFile } from './correct-archive.ts'
-import { type LoadTarget, withLoadSession } from './load-session.ts'
-import type { ArchiveToc } from './second-pass.ts'
+import { patchArchiveFile } from './archive-head.ts'
+import { type ArchiveToc, type LoadTarget, withLoadSession } from './second-pass.ts'
 import { blankAttverOptions } from '../postgres-common/server-notes.ts'
 import { withUserSearchPath } from '../postgres-common/session.ts'
 

@@ -1,15 +1,15 @@
 /** Takes a backup with pgBackRest, writes a restore point after it, and describes both for the manifest. */
-import { listPhysicalOmissions } from '../postgres-common/omissions.ts'
+import { listPhysicalOmissions } from '../postgres-common/relations.ts'
 import type { Artifact, EngineBackupReference } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
 import { parseConnection } from '../postgres-common/connect.ts'
-import { watchSessions } from '../postgres-common/watch-sessions.ts'
+import { watchSessions } from '../postgres-common/session.ts'
 import type { BackupType, EngineBackup, PhysicalEngine } from './engine.ts'
 import { removeOrphanBackups, selectBackupType } from './given-up.ts'
 import { listSegmentsToRestorePoint, storeBundledWal } from './own-wal.ts'
-import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from './set-mark.ts'
-import { switchWalAndAwaitArchive } from './switch-wal.ts'
+import { readNextXid, createBackupRestorePoint, checkpointAfterPromotion } from './barrier.ts'
+import { switchWalAndAwaitArchive } from './archive-health.ts'
 
 export interface PhysicalBackupSetup {
   engine: PhysicalEngine

@@ -1,6 +1,6 @@
 /** Configuration schema of the postgres-physical driver. */
 import { z } from 'zod'
-import { buildSchedulesSchema } from '../../config/schema/every-source.ts'
+import { buildSchedulesSchema } from '../../config/schema/copies.ts'
 import { command, duration, name, taskHost } from '../../config/schema/values.ts'
 import { postgresSourceFields } from '../postgres-common/config.ts'
 

@@ -6,10 +6,10 @@ import { lstat, readdir, stat } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { processesIn } from '../../process/in-folder.ts'
+import { readJson, removeDurably, writeDurably } from '../../storage/durable.ts'
 import { findBinDir, readDataDirVersion } from '../postgres-common/programs.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import { type ControlFileFields, readControlData } from './controldata.ts'
-import { readSwapJournal } from './live-note.ts'
+import { type ControlFileFields, readControlData } from './quarantine.ts'
 
 export interface LiveCluster {
   host: string
@@ -118,3 +118,20 @@ export async function isNonEmptyDirectory(path: string): Promise<boolean> {
 function sourceUnfitError(object: string, message: string, next: string): HoldfastError {
   return new HoldfastError('SOURCE_UNFIT', message, { object, next })
 }
+
+/** Record of a directory swap in progress. It is stored next to the data directory and survives a crash of the machine. */
+export interface SwapJournal {
+  /** `<directory>/<inode>` of the staged cluster, as returned by `stageRestore`. */
+  made: string
+  /** Path that the old cluster is renamed to. All attempts use the same path. */
+  kept: string
+}
+
+const swapJournalPath = (dataDir: string): string => `${dataDir}.restore-under-way`
+
+export const readSwapJournal = (dataDir: string): Promise<SwapJournal | undefined> => readJson<SwapJournal>(swapJournalPath(dataDir))
+
+export const writeSwapJournal = (dataDir: string, journal: SwapJournal): Promise<void> =>
+  writeDurably(swapJournalPath(dataDir), JSON.stringify(journal))
+
+export const removeSwapJournal = (dataDir: string): Promise<void> => removeDurably(swapJournalPath(dataDir))

@@ -9,10 +9,17 @@ import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { processesIn } from '../../process/in-folder.ts'
 import { renameDurably } from '../../storage/durable.ts'
-import { unlinkShortPath } from '../common/short-path.ts'
+import { unlinkShortPath } from '../common/own-folder.ts'
 import type { DriverContext } from '../driver.ts'
-import { writeSwapJournal, readSwapJournal, removeSwapJournal, type SwapJournal } from './live-note.ts'
-import { isNonEmptyDirectory, type LiveCluster, lstatIfExists } from './live-place.ts'
+import {
+  isNonEmptyDirectory,
+  type LiveCluster,
+  lstatIfExists,
+  readSwapJournal,
+  removeSwapJournal,
+  type SwapJournal,
+  writeSwapJournal,
+} from './live-place.ts'
 import { runServiceCommand, hasFinishedRecovery, type ServerStartResult, startServer, stopServer } from './live-start.ts'
 
 export interface DirectorySwapRequest {

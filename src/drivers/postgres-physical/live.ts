@@ -8,9 +8,9 @@ import { mkdir, readdir, readFile, stat } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { writeDurably } from '../../storage/durable.ts'
-import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { parseLsn, segmentName, segmentNumberAt } from '../../core/wal.ts'
+import { writeDurably } from '../../storage/durable.ts'
 import { requireConfirmed } from '../common/confirm.ts'
 import type {
   ArtifactSource,
@@ -24,17 +24,20 @@ import { listCollationWarnings } from '../postgres-common/collations.ts'
 import { withClient } from '../postgres-common/connect.ts'
 import { destroyInstance, stopInstance } from '../postgres-common/instance.ts'
 import { parseMajorVersion, readDataDirVersion } from '../postgres-common/programs.ts'
+import { switchWalAndAwaitArchive } from './archive-health.ts'
 import { getPhysicalBackup } from './bases.ts'
 import { type RestoreEngine, withWalDelivery } from './engine.ts'
-import { type InPlaceRecoveryTarget, planInPlaceRecovery } from './live-ending.ts'
+import {
+  buildStrictRestoreCommand,
+  configureStagedCluster,
+  type InPlaceRecoveryTarget,
+  planInPlaceRecovery,
+  removeRecoverySettings,
+} from './live-ending.ts'
 import { readClusterFingerprint, type LiveCluster, inspectDataDirectory, requireStopped } from './live-place.ts'
-import { describeReplicationEffects } from './live-replication.ts'
-import { removeRecoverySettings, buildStrictRestoreCommand, configureStagedCluster } from './live-settings.ts'
 import { reloadConfiguration, type ServerStartResult, type WritablePosition } from './live-start.ts'
 import { getStagingDir, cleanUpSwap, swapDataDirectory, type DirectorySwapResult, rollBackSwap } from './live-swap.ts'
-import { toRestoreTarget, restoreAndReplay, type PhysicalRestoreSetup } from './restore.ts'
-import { requireSpace } from './space.ts'
-import { switchWalAndAwaitArchive } from './switch-wal.ts'
+import { type PhysicalRestoreSetup, requireSpace, restoreAndReplay, toRestoreTarget } from './restore.ts'
 import { verifyPhysical } from './verify.ts'
 
 export interface PhysicalInPlaceSetup {
@@ -290,4 +293,22 @@ async function checkArchiving({ engine }: PhysicalInPlaceSetup, { connection }: 
     () => [],
     (error: unknown) => (context.signal.aborted ? Promise.reject(error) : [`it does not archive: ${messageOf(error)}`]),
   )
+}
+
+/**
+ * Describes the replication slots and subscriptions that a restore in place affects. Slots are read from the files of the replaced cluster,
+ * which may be stopped or damaged. Subscriptions can be listed only if the server is running.
+ */
+async function describeReplicationEffects(replaced: string | undefined, connection: string): Promise<string[]> {
+  const slots = replaced === undefined ? [] : await readdir(join(replaced, 'pg_replslot')).catch(() => [])
+  const subscriptions = await withClient(connection, { timeoutMs: 5_000 }, async (client) => {
+    const { rows } = await client.query<{ name: string }>(
+      `select format('%I in %I', subname, datname) as name from pg_subscription join pg_database d on d.oid = subdbid order by 1`,
+    )
+    return rows.length > 0 && `the subscriptions ${rows.map(({ name }) => name).join(', ')}`
+  }).catch(() => 'subscriptions, if the cluster has any,')
+  return [
+    slots.length > 0 && `the replication slots ${slots.sort().join(', ')} are lost, so create them again and resynchronize their consumers`,
+    subscriptions && `${subscriptions} lose the changes after the restored moment, so drop them, empty their tables and create them again`,
+  ].filter((effect) => effect !== false)
 }

@@ -12,7 +12,7 @@ import type { Artifact, Manifest } from '../../core/records.ts'
 import { DEFAULT_SEGMENT_BYTES, parseLsn, parseSegmentName, segmentNumberBefore, segmentName } from '../../core/wal.ts'
 import type { ArtifactSink, ArtifactSource } from '../driver.ts'
 import { removeMarkedDir } from '../common/own-folder.ts'
-import { changeOwner, makePostgresFolder, makeScratchFolder, resolvePostgresUser } from '../postgres-common/folder.ts'
+import { changeOwner, makePostgresFolder, makeScratchFolder, resolvePostgresUser } from '../postgres-common/instance.ts'
 import type { WalArchive } from './engine.ts'
 
 const WAL_ROLE = 'wal'

@@ -3,13 +3,14 @@
  * arguments.
  */
 import type { Readable } from 'node:stream'
+import { parseSegmentTimeline } from '../../core/wal.ts'
 import { startChain } from '../../process/chain.ts'
 import type { Command } from '../../process/command.ts'
 import { run, type RunOptions, type RunResult } from '../../process/run.ts'
 import type { Progress } from '../driver.ts'
-import { resolvePostgresUser } from '../postgres-common/folder.ts'
-import { translatePgbackrestError } from './pgbackrest-errors.ts'
-import { type PgbackrestFile, parseListing } from './pgbackrest-info.ts'
+import { resolvePostgresUser } from '../postgres-common/instance.ts'
+import type { BackupType, EngineBackup, EngineInfo } from './engine.ts'
+import { translatePgbackrestError, translateReportedError } from './pgbackrest-errors.ts'
 
 export interface PgbackrestOptions {
   configFile: string
@@ -101,4 +102,107 @@ export async function* readLines(stream: Readable): AsyncGenerator<string> {
     rest = lines.pop() ?? ''
     yield* lines
   }
+}
+
+/** Annotation that stores the recovery point ID, so that a retry can find the backup of an earlier attempt. */
+export const POINT_ID_ANNOTATION = 'holdfast-id'
+/** Annotation of an orphaned backup that could not be removed immediately. */
+export const ORPHAN_ANNOTATION = 'holdfast-given-up'
+
+interface InfoBackup {
+  annotation?: Record<string, string>
+  archive: { start: string | null; stop: string | null }
+  database: { id: number }
+  error?: boolean | null
+  info: { size: number; repository: { size?: number; delta?: number } }
+  label: string
+  lsn?: { start: string; stop: string }
+  reference: string[] | null
+  timestamp: { start: number; stop: number }
+  type: 'full' | 'incr' | 'diff'
+}
+interface InfoStanza {
+  name: string
+  backup: InfoBackup[]
+  cipher: string
+  db: { id: number; 'system-id': number | string; version: string }[]
+  status: { code: number; message: string; lock?: { backup?: { held: boolean } } }
+  repo: { status: { code: number; message: string } }[]
+}
+
+const TYPES = { full: 'full', incr: 'incremental', diff: 'differential' } as const satisfies Record<string, BackupType>
+/** Status codes of `pgbackrest info` for a missing stanza path (1) and missing stanza data (3). A stanza without backups has status 2. */
+const NO_STANZA_STATUSES = [1, 3]
+const OTHER_ERROR_STATUS = 99
+
+/**
+ * Parses the output of `pgbackrest --output=json info`. Throws if it reports a repository error, because `info` exits with 0 even if it
+ * could read nothing.
+ */
+export function parseInfo(json: string, stanza: string): EngineInfo {
+  // Quote system identifiers, which are too large for a JavaScript number. Remove control characters, which appear in messages after a
+  // wrong passphrase.
+  const text = json.replace(/\p{Cc}/gu, ' ').replace(/("system-id":)(\d+)/g, '$1"$2"')
+  const stanzas = JSON.parse(text) as InfoStanza[]
+  const found = stanzas.find(({ name }) => name === stanza)
+  if (!found || NO_STANZA_STATUSES.includes(found.status.code))
+    return { exists: false, archives: {}, encrypted: false, busy: false, backups: [] }
+  const failed = found.repo.find(({ status }) => status.code === OTHER_ERROR_STATUS)
+  if (failed) throw translateReportedError(failed.status.message, stanza)
+  const newest = found.db.at(-1)
+  return {
+    exists: true,
+    archives: Object.fromEntries(found.db.map((db) => [String(db['system-id']), `${db.version}-${db.id}`])),
+    encrypted: found.cipher !== 'none',
+    busy: found.status.lock?.backup?.held ?? false,
+    backups: found.backup.flatMap((backup) => toBackup(backup, found)),
+    ...(newest ? { systemId: String(newest['system-id']), postgresVersion: newest.version } : {}),
+  }
+}
+
+/** Converts one backup. Skips offline backups, because they have no WAL position. */
+function toBackup(backup: InfoBackup, { db }: InfoStanza): EngineBackup[] {
+  const { archive, lsn, info, timestamp } = backup
+  if (!lsn || !archive.start || !archive.stop) return []
+  const pointId = backup.annotation?.[POINT_ID_ANNOTATION]
+  return [
+    {
+      label: backup.label,
+      type: TYPES[backup.type],
+      timeline: parseSegmentTimeline(archive.stop),
+      systemId: String(db.find(({ id }) => id === backup.database.id)?.['system-id'] ?? ''),
+      walStart: archive.start,
+      walStop: archive.stop,
+      lsnStart: lsn.start,
+      lsnStop: lsn.stop,
+      startedAt: new Date(timestamp.start * 1000).toISOString(),
+      stoppedAt: new Date(timestamp.stop * 1000).toISOString(),
+      needs: backup.reference ?? [],
+      sizeBytes: info.size,
+      repositoryBytes: info.repository.size ?? 0,
+      addedBytes: info.repository.delta ?? 0,
+      pageErrors: backup.error ?? false,
+      ...(pointId === undefined ? {} : { pointId }),
+      ...(backup.annotation?.[ORPHAN_ANNOTATION] === undefined ? {} : { givenUp: true }),
+    },
+  ]
+}
+
+export interface PgbackrestFile {
+  path: string
+  size: number
+  storedAt: string
+}
+
+/** Parses the output of `repo-ls --output=json` and returns the files. */
+function parseListing(json: string): PgbackrestFile[] {
+  const entries = JSON.parse(json) as Record<string, { type: string; size?: number; time?: number }>
+  return Object.entries(entries).flatMap(([path, { type, size, time }]) =>
+    type === 'file' ? [{ path, size: size ?? 0, storedAt: new Date((time ?? 0) * 1000).toISOString() }] : [],
+  )
+}
+
+/** Returns the segment name of an archived file `<wal>-<sha1>[.lz4]`, or undefined for partial segments and history files. */
+export function parseArchivedSegmentName(path: string): string | undefined {
+  return /(?:^|\/)([0-9A-F]{24})-[0-9a-f]{40}(?:\.[a-z0-9]+)?$/.exec(path)?.[1]
 }

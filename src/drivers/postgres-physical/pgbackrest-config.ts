@@ -2,7 +2,7 @@
 import { readFile, writeFile } from 'node:fs/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import type { EngineBackupReference } from '../../core/records.ts'
-import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/folder.ts'
+import { changeOwner, makePostgresFolder, resolvePostgresUser } from '../postgres-common/instance.ts'
 import type { EngineRepository } from './engine.ts'
 
 export type IniSections = Record<string, Record<string, string>>

@@ -1,14 +1,33 @@
 /** Implements `PhysicalEngine` with pgBackRest. */
+import { mkdtemp, rm, stat } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { HoldfastError } from '../../core/errors.ts'
-import { run } from '../../process/run.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import type { EngineBackupOptions, BackupType, EngineBackup, EngineInfo, EngineRestoreOptions, PhysicalEngine } from './engine.ts'
-import { archiveMethods } from './pgbackrest-archive.ts'
-import { type PgbackrestClient, createPgbackrestClient, readLines, type PgbackrestOptions } from './pgbackrest-call.ts'
+import { type WalArchiveListing, DEFAULT_SEGMENT_BYTES, parseHistory, inferSegmentBytes } from '../../core/wal.ts'
+import { run } from '../../process/run.ts'
+import { changeOwner, resolvePostgresUser } from '../postgres-common/instance.ts'
+import type {
+  BackupType,
+  EngineBackup,
+  EngineBackupOptions,
+  EngineInfo,
+  EngineRestoreOptions,
+  PhysicalEngine,
+  RepositoryCheckResult,
+} from './engine.ts'
+import {
+  createPgbackrestClient,
+  ORPHAN_ANNOTATION,
+  parseArchivedSegmentName,
+  parseInfo,
+  type PgbackrestClient,
+  type PgbackrestOptions,
+  POINT_ID_ANNOTATION,
+  readLines,
+} from './pgbackrest-call.ts'
 import { readPgbackrestConfig, getPublicRepoOptions, getStanzaSettings } from './pgbackrest-config.ts'
-import { POINT_ID_ANNOTATION, ORPHAN_ANNOTATION, parseInfo } from './pgbackrest-info.ts'
-import { verifyRepository } from './pgbackrest-verify.ts'
 
 const PGBACKREST_TYPES = { full: 'full', incremental: 'incr', differential: 'diff' } as const
 
@@ -178,4 +197,131 @@ function manifestMethods({ stream, stanza }: PgbackrestClient): Pick<PhysicalEng
       return found
     },
   }
+}
+
+function archiveMethods(
+  { call, list, stanza }: PgbackrestClient,
+  info: () => Promise<EngineInfo>,
+  osUser: string | undefined,
+): Pick<PhysicalEngine, 'archiveGet' | 'hasWal' | 'archive' | 'segmentBytes'> {
+  const segmentBytesCache = new Map<string | undefined, number>()
+  /** Returns the archive directory of a database system, by default the newest. An upgraded stanza has several. */
+  async function findArchiveDir(systemId?: string): Promise<string | undefined> {
+    if (systemId !== undefined) {
+      const name = (await info()).archives[systemId]
+      return name && `archive/${stanza}/${name}`
+    }
+    const { stdout } = await call('repo-ls', [], { operands: [`archive/${stanza}`] })
+    const ids = stdout.split('\n').filter((name) => /^\d[\d.]*-\d+$/.test(name))
+    const newest = ids.sort((a, b) => Number(a.split('-')[1]) - Number(b.split('-')[1])).at(-1)
+    return newest && `archive/${stanza}/${newest}`
+  }
+
+  async function archiveGet(wal: string, to: string): Promise<boolean> {
+    const { exitCode } = await call('archive-get', ['--no-archive-async'], { operands: [wal, to], accept: [0, 1] })
+    return exitCode === 0
+  }
+
+  /**
+   * Derives the segment size from the start positions of the backups. That is ambiguous if all of them started in the first segment after a
+   * multiple of 4 GiB, so the fallback is to download a segment.
+   */
+  async function findSegmentBytes(of?: string): Promise<number | undefined> {
+    const { backups, systemId } = await info()
+    const own = backups.filter((backup) => backup.systemId === (of ?? systemId))
+    const newest = own.at(-1)
+    return (
+      newest &&
+      (inferSegmentBytes(own.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart }))) ?? measureSegment(newest.walStop))
+    )
+  }
+
+  async function measureSegment(wal: string): Promise<number | undefined> {
+    const dir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
+    try {
+      const user = resolvePostgresUser(osUser)
+      if (user) await changeOwner(user, dir)
+      return (await archiveGet(wal, join(dir, wal))) ? (await stat(join(dir, wal))).size : undefined
+    } finally {
+      await rm(dir, { recursive: true })
+    }
+  }
+
+  async function segmentBytes(systemId?: string): Promise<number> {
+    const bytes = segmentBytesCache.get(systemId) ?? (await findSegmentBytes(systemId))
+    if (bytes !== undefined) segmentBytesCache.set(systemId, bytes)
+    return bytes ?? DEFAULT_SEGMENT_BYTES
+  }
+
+  return {
+    archiveGet,
+    segmentBytes: () => segmentBytes(),
+
+    async hasWal(wal) {
+      const path = await findArchiveDir()
+      if (!path) return false
+      return (await list(`${path}/${wal.slice(0, 16)}`, [`--filter=^${wal}-`])).some((file) => parseArchivedSegmentName(file.path) === wal)
+    },
+
+    async archive(systemId): Promise<WalArchiveListing> {
+      const path = await findArchiveDir(systemId)
+      const files = path ? await list(path, ['--recurse']) : []
+      const histories: WalArchiveListing['histories'] = {}
+      for (const file of files) {
+        const timeline = /^([0-9A-F]{8})\.history$/.exec(file.path)?.[1]
+        if (!timeline) continue
+        const { stdout } = await call('repo-get', [], { operands: [`${path}/${file.path}`] })
+        histories[Number.parseInt(timeline, 16)] = parseHistory(stdout)
+      }
+      const segments = files.flatMap((file) => {
+        const wal = parseArchivedSegmentName(file.path)
+        return wal ? [{ wal, storedAt: file.storedAt, bytes: file.size }] : []
+      })
+      return { segmentBytes: await segmentBytes(systemId), segments, histories }
+    },
+  }
+}
+
+/** Runs `pgbackrest verify`. The command exits with 0 even if it finds damage, so the result is parsed from its output. */
+async function verifyRepository(
+  { call }: PgbackrestClient,
+  { signal, labels }: { signal: AbortSignal; labels?: readonly string[] },
+): Promise<RepositoryCheckResult> {
+  const { stdout, stderr } = await call('verify', ['--output=text', '--verbose'], { signal })
+  return parseVerify(stdout, stderr, labels)
+}
+
+const VERIFY_PROBLEM = /status: (error|invalid)|(missing|checksum invalid|size invalid|other): [1-9]|ERROR/
+
+/**
+ * Extracts the problems from the output of `pgbackrest verify`. With `labels`, ignores problems of other backups, and reports each listed
+ * backup that the output does not call valid.
+ */
+export function parseVerify(stdout: string, stderr: string, labels?: readonly string[]): RepositoryCheckResult {
+  const lines = tagLinesByBackup(stdout)
+  const bad = lines.filter(({ text }) => VERIFY_PROBLEM.test(text))
+  const ofOthers = bad.filter(({ backup }) => labels && backup !== undefined && !labels.includes(backup))
+  const valid = lines.flatMap(({ backup, text }) => (backup !== undefined && /, status: valid\b/.test(text) ? [backup] : []))
+  // The overall status is also `error` if only an unrelated backup is damaged.
+  const counted = bad.filter((line) => !ofOthers.includes(line) && !(ofOthers.length > 0 && line.text === 'status: error'))
+  const problems = [
+    ...counted.map(({ text }) => text),
+    ...stderr.split('\n').filter((line) => VERIFY_PROBLEM.test(line)),
+    ...(labels ?? [])
+      .filter((label) => !valid.includes(label) && !counted.some(({ backup }) => backup === label))
+      .map((label) => `backup: ${label} is not valid`),
+  ]
+  const whole = lines.some(({ text }) => text === 'status: ok') || ofOthers.length > 0
+  return { ok: problems.length === 0 && whole, problems }
+}
+
+/** Tags each line with the backup that it describes. Lines about the archive or the whole stanza have no tag. */
+function tagLinesByBackup(stdout: string): { text: string; backup?: string }[] {
+  let backup: string | undefined
+  return stdout.split('\n').map((line) => {
+    const text = line.trim()
+    const begins = /^(?:stanza|status|archiveId|backup): ?([^,\s]*)/.exec(text)
+    if (begins) backup = text.startsWith('backup:') ? begins[1] : undefined
+    return { text, ...(backup !== undefined && { backup }) }
+  })
 }

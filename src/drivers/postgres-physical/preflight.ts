@@ -2,9 +2,8 @@
 import { parseDurationSeconds } from '../../core/duration.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PreflightResult } from '../driver.ts'
-import { checkCollations } from '../postgres-common/collations.ts'
+import { checkClusterExtensions, checkCollations } from '../postgres-common/collations.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { checkClusterExtensions } from '../postgres-common/extensions.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archive-health.ts'
 import type { EngineInfo, PhysicalEngine } from './engine.ts'
 

@@ -1,16 +1,17 @@
 /** Restores a physical backup to an isolated instance and replays WAL up to the target. */
-import { copyFile, stat, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { copyFile, stat, statfs, writeFile } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import type { Manifest } from '../../core/records.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget } from '../../core/planning.ts'
-import { type WalArchiveListing, newestSegment, parseLsn, segmentNumberBefore, segmentName, timelineAt } from '../../core/wal.ts'
+import type { Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { type WalArchiveListing, newestSegment, parseLsn, segmentNumberBefore, segmentName, timelineAt } from '../../core/wal.ts'
 import { until } from '../../process/wait.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, RestoreOutput, ReplayStopTarget } from '../driver.ts'
 import { listCollationWarnings } from '../postgres-common/collations.ts'
 import { formatConnection, withClient } from '../postgres-common/connect.ts'
 import {
+  configurePreloadLibraries,
   destroyInstance,
   makePostgresFolder,
   makeScratchFolder,
@@ -18,15 +19,20 @@ import {
   startInstance,
   stopInstance,
 } from '../postgres-common/instance.ts'
-import { configurePreloadLibraries } from '../postgres-common/preload.ts'
 import { type PhysicalBackup, getPhysicalBackup, pitrBaseFromManifest } from './bases.ts'
-import { readControlData, getRequiredSettings } from './controldata.ts'
 import { type RestoreEngine, withWalDelivery } from './engine.ts'
 import { type RestoreCommandGuard, installGuard } from './install-guard.ts'
 import { hasBundledWal, downloadBundledWal } from './own-wal.ts'
-import { RESTORED_INSTANCE_SETTINGS, recoverySettings, type RecoveryStop, type TargetTimeline, writeAutoConf } from './quarantine.ts'
+import {
+  getRequiredSettings,
+  readControlData,
+  recoverySettings,
+  type RecoveryStop,
+  RESTORED_INSTANCE_SETTINGS,
+  type TargetTimeline,
+  writeAutoConf,
+} from './quarantine.ts'
 import { awaitReplayStop, followLog, replayFailure, type ReplayStopPosition } from './replay.ts'
-import { requireSpace } from './space.ts'
 
 /** The engine, artifacts, programs and credentials for restoring one recovery point. */
 export interface PhysicalRestoreSetup {
@@ -328,3 +334,31 @@ export async function promoteRestoredInstance(connection: string, signal: AbortS
     await until(async () => (await recovering()) === false, { timeoutMs: 600_000, what: 'the copy to end its recovery', signal })
   })
 }
+
+/** Extra space for the WAL that replay writes. */
+const WAL_HEADROOM_BYTES = 256 * 1024 * 1024
+
+/**
+ * Checks that the file system of `dir` has room for `bytes` plus 5% and 256 MiB of WAL. `dir` does not have to exist.
+ *
+ * @param alternative - Suggestion for the error's hint, in addition to freeing space.
+ * @throws SPACE_SHORT if there is too little free space.
+ */
+export async function requireSpace(dir: string, bytes: number, alternative = 'choose another scratchDir'): Promise<void> {
+  const needed = Math.ceil(bytes * 1.05) + WAL_HEADROOM_BYTES
+  const found = await statNearestFileSystem(dir)
+  const free = found.bavail * found.bsize
+  if (free >= needed) return
+  throw new HoldfastError('SPACE_SHORT', `${dir} has ${formatMiB(free)} free and the restore needs ${formatMiB(needed)}`, {
+    object: dir,
+    next: `free ${formatMiB(needed - free)} there, or ${alternative}`,
+    details: { free, needed },
+  })
+}
+
+async function statNearestFileSystem(path: string): Promise<{ bavail: number; bsize: number }> {
+  const found = await statfs(path).catch(() => undefined)
+  return found ?? statNearestFileSystem(dirname(path))
+}
+
+const formatMiB = (bytes: number) => `${Math.ceil(bytes / 1024 / 1024)} MiB`

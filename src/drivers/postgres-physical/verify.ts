@@ -1,23 +1,22 @@
 /** Verification checks for physical backups. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { messageOf } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { parseLsn } from '../../core/wal.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, HealthCheckResult, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { runUserChecks } from '../postgres-common/assertions.ts'
+import { compareContent, runUserChecks } from '../postgres-common/assertions.ts'
 import { checkCollations } from '../postgres-common/collations.ts'
-import { compareContent } from '../postgres-common/compare.ts'
 import { type Client, withClient } from '../postgres-common/connect.ts'
-import { startInstance, stopInstance } from '../postgres-common/instance.ts'
-import { resolvePostgresUser } from '../postgres-common/folder.ts'
-import { longRunningEnvironment } from '../postgres-common/session.ts'
+import { readSequences } from '../postgres-common/content.ts'
+import { resolvePostgresUser, startInstance, stopInstance } from '../postgres-common/instance.ts'
 import { withReaders } from '../postgres-common/readers.ts'
-import { readSequences } from '../postgres-common/sequences.ts'
+import { longRunningEnvironment } from '../postgres-common/session.ts'
 import { readPhysicalContent } from './barrier.ts'
-import { getPhysicalBackup } from './bases.ts'
-import { readControlData } from './controldata.ts'
+import { getBackupReference, getPhysicalBackup } from './bases.ts'
+import type { PhysicalEngine } from './engine.ts'
+import { readControlData } from './quarantine.ts'
 import type { ReplayStopPosition } from './replay.ts'
 import { promoteRestoredInstance, STOP_FILE } from './restore.ts'
 
@@ -195,4 +194,36 @@ async function checkPagesAndIndexes(
 
 function summarizeOutput({ exitCode, stdout, stderr }: { exitCode: number; stdout: string; stderr: string }, successText: string): string {
   return exitCode === 0 ? successText : `${stdout}${stderr}`.trim().split('\n').slice(0, 5).join(' ')
+}
+
+const LISTED = 'listed'
+const ABSENT = 'absent'
+
+/**
+ * Checks that pgBackRest still lists the backup and its dependencies, and that its manifest has the recorded digest. Implements the
+ * verification depth `list`, which reads no data files.
+ */
+export async function checkBackupListed(engine: PhysicalEngine, manifest: Manifest): Promise<VerificationCheck[]> {
+  const { label, needs, manifestDigest } = getBackupReference(manifest)
+  const { backups } = await engine.info()
+  const has = (wanted: string) => backups.some((backup) => backup.label === wanted)
+  const listed = [label, ...needs].map((wanted) => equalityCheck(`backup ${wanted}`, LISTED, has(wanted) ? LISTED : ABSENT))
+  return [
+    ...listed,
+    equalityCheck(`engine manifest ${label}`, manifestDigest, has(label) ? await readManifestDigest(engine, label) : ABSENT),
+  ]
+}
+
+function equalityCheck(name: string, expected: string, actual: string): VerificationCheck {
+  return { name, ok: expected === actual, expected, actual }
+}
+
+/** A missing manifest fails the check. Other errors, such as an unreachable repository, are thrown so that the activity is retried. */
+async function readManifestDigest(engine: PhysicalEngine, label: string): Promise<string> {
+  try {
+    return await engine.manifestDigest(label)
+  } catch (error) {
+    if (error instanceof HoldfastError && error.code === 'NOT_FOUND') return ABSENT
+    throw error
+  }
 }

@@ -3,19 +3,29 @@ import { Readable } from 'node:stream'
 import { createOmissions, type OmissionCollector, VANISHED } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Artifact, Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/counts.ts'
+import { sumFacts } from '../common/part.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
-import { canonicalJson } from './canonical.ts'
+import {
+  canonicalJson,
+  type CollectionContent,
+  createContentDigest,
+  digestCollection,
+  filterUnchangedPoints,
+  scrollPoints,
+} from './scroll.ts'
 import { findCollection } from './collections.ts'
-import { isStatus } from './errors.ts'
-import { aliasFacts, collectionInventoryKey, exportInventoryKey, buildCollectionFacts } from './facts.ts'
+import { isStatus, type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './server.ts'
+import {
+  ALIASES,
+  aliasFacts,
+  buildCollectionFacts,
+  collectionInventoryKey,
+  exportInventoryKey,
+  partName,
+  type SnapshotFacts,
+} from './parts.ts'
 import { type AliasesNote, type CollectionNote, readNotes, type SnapshotNote } from './note.ts'
-import { ALIASES, partName, type SnapshotFacts } from './parts.ts'
-import { filterUnchangedPoints } from './sample.ts'
-import { type CollectionContent, digestCollection, createContentDigest, scrollPoints } from './scroll.ts'
-import type { QdrantServer } from './server.ts'
 import { downloadSnapshot } from './transfer.ts'
-import { type QdrantNodes, type QdrantContext, withNodes } from './work.ts'
 
 interface BackupState {
   work: QdrantContext

@@ -1,16 +1,14 @@
 /** Driver for Qdrant, which backs up a snapshot of each collection on each node and a portable export of the points. */
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupCollections } from './capture.ts'
 import type { QdrantSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './live.ts'
 import { preflight } from './preflight.ts'
-import { removeSnapshots } from './removal.ts'
-import { restoreScratch } from './restore.ts'
-import { destroyScratch } from './scratch.ts'
-import { makeSnapshots } from './snapshot.ts'
+import { makeSnapshots, removeSnapshots } from './snapshot.ts'
+import { destroyScratch, restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
-import type { QdrantContext } from './work.ts'
+import type { QdrantContext } from './server.ts'
 
 /** Creates the driver for one Qdrant source. It connects only when an operation runs. */
 export async function createDriver(

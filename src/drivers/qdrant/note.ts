@@ -5,7 +5,7 @@
  */
 import type { OmissionReason } from '../../core/omissions.ts'
 import { parsePointId } from '../../core/ids.ts'
-import type { QdrantPointId } from './canonical.ts'
+import type { CollectionContent, QdrantPointId } from './scroll.ts'
 import {
   ignoreNotFound,
   type CollectionAlias,
@@ -15,9 +15,7 @@ import {
   INTERNAL_PREFIX,
   type SnapshotDescription,
 } from './collections.ts'
-import { isStatus } from './errors.ts'
-import type { CollectionContent } from './scroll.ts'
-import type { QdrantServer } from './server.ts'
+import { isStatus, type QdrantServer } from './server.ts'
 
 /** A snapshot request. The note is written before the request is sent, so that it survives a killed attempt. */
 export interface SnapshotNote {

@@ -1,7 +1,10 @@
 /** Defines the artifacts and inventory entries in the manifest of a Qdrant recovery point. */
 import { HoldfastError } from '../../core/errors.ts'
-import type { Artifact, Manifest } from '../../core/records.ts'
+import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
 import type { DriverRestoreOptions } from '../driver.ts'
+import type { CollectionAlias, CollectionInfo } from './collections.ts'
+import type { CollectionNote } from './note.ts'
+import { canonicalJson, type CollectionContent, digestJson } from './scroll.ts'
 
 export type QdrantArtifactRole = 'snapshot' | 'config' | 'sample' | 'export'
 
@@ -63,3 +66,44 @@ export function selectCollectionsToRestore(manifest: Manifest, { parts, into }: 
     throw new HoldfastError('INPUT_INVALID', '--into needs exactly one collection', { object: into, next: 'choose one with --part' })
   return wanted
 }
+
+type Facts = Inventory[string]
+
+export const collectionInventoryKey = (collection: string): string => `collection ${collection}`
+export const exportInventoryKey = (collection: string): string => `export of ${collection}`
+
+/**
+ * Returns digests of a collection's vector and shard layout (`shape`), payload indexes (`schema`) and full settings (`config`). Another
+ * server version may report more settings.
+ */
+export function digestSettings({ config, payload_schema }: Pick<CollectionInfo, 'config' | 'payload_schema'>): {
+  shape: string
+  schema: string
+  config: string
+} {
+  const { vectors, sparse_vectors, shard_number } = config.params
+  // Ignore an index's point count, which is too high after a point is overwritten.
+  const schema = Object.entries(payload_schema).map(([field, index]) => [
+    field,
+    { data_type: index?.data_type, params: index?.params ?? null },
+  ])
+  return {
+    shape: digestJson({ vectors, sparse_vectors, shard_number }),
+    schema: digestJson(Object.fromEntries(schema)),
+    config: digestJson(config),
+  }
+}
+
+/** Builds a collection's inventory entry. It includes content digests only if the scans before and after the snapshot agree. */
+export function buildCollectionFacts(note: CollectionNote, after: CollectionContent | undefined, sampled: number): Facts {
+  const { from, to, content, info } = note
+  const isUnchanged = content !== undefined && after !== undefined && canonicalJson(content) === canonicalJson(after)
+  const points: Facts = isUnchanged
+    ? { points: content.points, payloads: content.payloads, vectors: content.vectors }
+    : from === to
+      ? { points: from }
+      : { 'points from': Math.min(from, to), 'points to': Math.max(from, to) }
+  return { ...points, ...digestSettings(info), sampled }
+}
+
+export const aliasFacts = (aliases: readonly CollectionAlias[]): Facts => ({ count: aliases.length, digest: digestJson(aliases) })

@@ -10,8 +10,7 @@ import {
   getShardInfo,
   getServerVersion,
 } from './collections.ts'
-import type { QdrantServer } from './server.ts'
-import { type QdrantNodes, type QdrantContext, withNodes } from './work.ts'
+import { type QdrantContext, type QdrantNodes, type QdrantServer, withNodes } from './server.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

@@ -12,8 +12,7 @@ import { pipeline } from 'node:stream/promises'
 import { HoldfastError } from '../../core/errors.ts'
 import { watchRequest } from '../../process/watchdog.ts'
 import type { SnapshotDescription } from './collections.ts'
-import { toRequestError, createHttpError, extractErrorMessage } from './errors.ts'
-import { type QdrantServer, createSnapshotProbe } from './server.ts'
+import { createHttpError, createSnapshotProbe, extractErrorMessage, type QdrantServer, toRequestError } from './server.ts'
 
 export type ExpectedSnapshot = Pick<SnapshotDescription, 'name' | 'size' | 'checksum'>
 

@@ -1,18 +1,14 @@
 /** Verifies restored Qdrant collections against the manifest's inventory and runs user-defined checks. */
 import { readFile } from 'node:fs/promises'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { Inventory, Manifest, VerificationCheck } from '../../core/records.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { canonicalJson, type QdrantPoint, parseJson } from './canonical.ts'
-import { exactCount, getServerVersion } from './collections.ts'
-import { compareCollection } from './compare.ts'
-import { collectionInventoryKey, exportInventoryKey } from './facts.ts'
-import { sampleFilePath } from './restore.ts'
-import { getRecordedEndpoint, readScratch, type QdrantScratchRecord } from './scratch.ts'
-import { pointsById } from './scroll.ts'
-import { type QdrantServer, withServer } from './server.ts'
-import { getBackupVersion } from './versions.ts'
-import type { QdrantContext } from './work.ts'
+import { collectionInfo, exactCount, getServerVersion } from './collections.ts'
+import { getBackupVersion } from './fill.ts'
+import { collectionInventoryKey, digestSettings, exportInventoryKey } from './parts.ts'
+import { getRecordedEndpoint, type QdrantScratchRecord, readScratch, sampleFilePath } from './restore.ts'
+import { canonicalJson, compareSample, digestCollection, parseJson, pointsById, type QdrantPoint } from './scroll.ts'
+import { type QdrantContext, type QdrantServer, withServer } from './server.ts'
 
 export interface QdrantVerifyOptions {
   depth: 'restore' | 'full'
@@ -130,4 +126,85 @@ function createPayloadCheck({ point, payload = {} }: UserDefinedCheck): UserChec
       return canonicalJson(Object.fromEntries(Object.keys(wanted).map((field) => [field, found.payload[field] ?? null])))
     },
   }
+}
+
+export interface CollectionComparison {
+  /** The collection's name in the recovery point. `name` is its restored name. */
+  collection: string
+  name: string
+  expected: Inventory[string]
+  sample: readonly QdrantPoint[]
+  depth: 'restore' | 'full'
+  /** True if the server runs the same version as at backup time. Vectors and settings must then match exactly. */
+  sameVersion: boolean
+  batchSize: number
+  onPoints(points: number): void
+}
+
+/** Compares a restored collection with the inventory. A read error that indicates damage fails one check, and the others still run. */
+export async function compareCollection(server: QdrantServer, comparison: CollectionComparison): Promise<VerificationCheck[]> {
+  const { collection } = comparison
+  const checks = [
+    { name: collectionInventoryKey(collection), ask: () => checkCountAndSettings(server, comparison) },
+    { name: `sample of ${collection}`, ask: () => checkSample(server, comparison) },
+    { name: `content of ${collection}`, ask: () => checkContent(server, comparison) },
+    { name: `state of ${collection}`, ask: () => checkCollectionStatus(server, comparison) },
+  ]
+  const results: VerificationCheck[] = []
+  for (const { name, ask } of checks) {
+    const found = await ask().catch((error: unknown): CheckOutcome => {
+      if (server.signal?.aborted || !isDamage(error)) throw error
+      return { expected: 'readable', actual: messageOf(error) }
+    })
+    if (found) results.push({ name, ok: found.expected === found.actual, ...found })
+  }
+  return results
+}
+
+/** Returns true if the server cannot read its data. An unreachable or busy server does not indicate damage. */
+function isDamage(error: unknown): boolean {
+  const status = error instanceof HoldfastError ? error.details['status'] : undefined
+  return status === 500 || status === 400 || status === 404
+}
+
+type CheckOutcome = { expected: string; actual: string; ok?: boolean } | undefined
+
+async function checkCountAndSettings(server: QdrantServer, { name, expected, sameVersion }: CollectionComparison): Promise<CheckOutcome> {
+  const settings = digestSettings(await collectionInfo(server, name))
+  const points = await exactCount(server, name)
+  const { 'points from': from, 'points to': to } = expected
+  const range = typeof from === 'number' && typeof to === 'number' ? { from, to } : undefined
+  const fields = ['shape', 'schema', ...(sameVersion ? ['config'] : [])] as (keyof typeof settings)[]
+  const describe = (count: string, facts: Record<string, unknown>) =>
+    [`points ${count}`, ...fields.map((field) => `${field} ${String(facts[field]).slice(0, 16)}`)].join(', ')
+  const fits = range && points >= range.from && points <= range.to
+  const wanted = range ? (fits ? String(points) : `${range.from} to ${range.to}`) : String(expected['points'])
+  return { expected: describe(wanted, expected), actual: describe(String(points), settings) }
+}
+
+async function checkSample(server: QdrantServer, { name, sample }: CollectionComparison): Promise<CheckOutcome> {
+  if (sample.length === 0) return undefined
+  const { equal, problems } = await compareSample(server, name, sample)
+  return { expected: `${sample.length} points equal`, actual: `${equal} points equal${problems.map((one) => `; ${one}`).join('')}` }
+}
+
+/**
+ * Compares the digests of all payloads and vectors. Skips vectors on another server version, which may round them differently; the sample
+ * covers those.
+ */
+async function checkContent(
+  server: QdrantServer,
+  { name, expected, depth, sameVersion, batchSize, onPoints }: CollectionComparison,
+): Promise<CheckOutcome> {
+  if (depth !== 'full' || expected['payloads'] === undefined) return undefined
+  const actual = await digestCollection(server, { collection: name, batchSize, onPoints })
+  const describe = ({ payloads, vectors }: Record<string, unknown>) => `payloads ${payloads}${sameVersion ? `, vectors ${vectors}` : ''}`
+  return { expected: describe(expected), actual: describe({ ...actual }) }
+}
+
+/** Checks the collection and optimizer status that Qdrant reports. */
+async function checkCollectionStatus(server: QdrantServer, { name }: CollectionComparison): Promise<CheckOutcome> {
+  const { status, optimizer_status: optimizer } = await collectionInfo(server, name)
+  const actual = `${status}, optimizer ${typeof optimizer === 'string' ? optimizer : messageOf(optimizer.error)}`
+  return { ok: status !== 'red' && typeof optimizer === 'string', expected: 'green, optimizer ok', actual }
 }

@@ -4,13 +4,31 @@ import { createOmissions } from '../../core/omissions.ts'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Omission, Artifact, Inventory } from '../../core/records.ts'
 import { startChain } from '../../process/chain.ts'
-import { shellLine } from './node.ts'
+import {
+  buildNodeCommand,
+  listNodes,
+  type RaftClusterInfo,
+  type RaftContext,
+  type RaftNode,
+  readClusterInfo,
+  readNodeFile,
+  runOnNode,
+  shellLine,
+} from './cluster.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
-import { type RaftClusterInfo, readClusterInfo } from './cluster.ts'
-import { getArchiveForBackup } from './history.ts'
-import { sumFileBytes, digestFiles, diffListings, type ListedNodeFile } from './listing.ts'
-import { runOnNode, type RaftNode, listNodes, buildNodeCommand, type RaftContext, readNodeFile } from './node.ts'
-import { CLUSTER_PART, type ClusterRecord, configPart, FILES_PART, STATE_PART, tarScript } from './parts.ts'
+import { getArchiveForBackup } from './wal.ts'
+import {
+  CLUSTER_PART,
+  type ClusterRecord,
+  configPart,
+  diffListings,
+  digestFiles,
+  FILES_PART,
+  type ListedNodeFile,
+  STATE_PART,
+  sumFileBytes,
+  tarScript,
+} from './parts.ts'
 import {
   stagedFilesDir,
   findStagedSnapshot,

@@ -1,13 +1,12 @@
 /** Driver for Raft clusters with an admin API, with hot and cold backups, point-in-time recovery and restore from a single node. */
-import type { DriverContext, DriverDependencies, SnapshotRetentionRequest, SourceDriver } from '../driver.ts'
+import type { Manifest } from '../../core/records.ts'
+import type { BackupDueResult, DriverContext, DriverDependencies, SnapshotRetentionRequest, SourceDriver } from '../driver.ts'
 import { uploadBackup } from './capture.ts'
-import { waitForLeader } from './cluster.ts'
+import { type RaftContext, waitForLeader } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { checkBackupDue } from './due.ts'
 import { createInPlaceRestore } from './live.ts'
-import type { RaftContext } from './node.ts'
-import { planWalPruning } from './old-log.ts'
-import { expireSnapshots } from './old-snapshots.ts'
+import { expireSnapshots, planWalPruning } from './old-snapshots.ts'
+import { getInventoryValue } from './parts.ts'
 import { resumeOwnPause } from './pause.ts'
 import { preflight } from './preflight.ts'
 import { destroyScratch, restore } from './restore.ts'
@@ -53,4 +52,21 @@ export async function createDriver(
     }),
     destroy: ({ dir }) => destroyScratch(dir),
   }
+}
+
+/** Reports whether at least `every.entries` entries were written since the newest recovery point. */
+async function checkBackupDue(
+  config: RaftClusterConfig,
+  { signal }: DriverContext,
+  newest: Manifest | undefined,
+): Promise<BackupDueResult> {
+  const every = config.every?.entries
+  if (every === undefined) return { due: false, detail: 'the source has no every.entries' }
+  if (!newest) return { due: true, detail: 'there is no recovery point yet' }
+  const { metrics } = await waitForLeader(config, signal)
+  const before = Number(getInventoryValue(newest, 'snapshot', 'entries at most') ?? 0)
+  const newEntries = metrics.totalEntries - before
+  const detail = `${newEntries} entries since ${newest.id}, of ${every}`
+  // A lower count means that the cluster was restored, so no recovery point covers its new history.
+  return { due: newEntries >= every || newEntries < 0, detail }
 }

@@ -10,30 +10,34 @@ import { orCancelled } from '../common/cancelled.ts'
 import { requireConfirmed } from '../common/confirm.ts'
 import { requireManifestPart } from '../common/part.ts'
 import type { ArtifactSource, DriverContext, InPlaceRestore, DriverRestoreOptions, ReplayStopTarget } from '../driver.ts'
-import { buildCommand } from './cluster.ts'
-import { diffListings, type ListedNodeFile } from './listing.ts'
 import {
-  siblingPath,
+  buildCommand,
+  buildNodeCommand,
+  existsOnNode,
+  getFreeBytes,
+  getShellError,
+  listNodes,
+  type RaftContext,
+  type RaftNode,
   runLongOnNode,
   runOnNode,
-  getFreeBytes,
-  existsOnNode,
   shellLine,
-  type RaftNode,
-  listNodes,
-  buildNodeCommand,
-  type RaftContext,
-  getShellError,
-} from './node.ts'
-import { sumFileBytes } from './listing.ts'
-import { readFileListing, STATE_PART, untarScript } from './parts.ts'
-import { relativeConfigDir, getStateLayout } from './places.ts'
-import { requireNewArchive } from './history.ts'
-import { provisionNodes } from './provision.ts'
-import { requireTargetReached, toReplayError, getReplayUntil } from './replay.ts'
+  siblingPath,
+} from './cluster.ts'
+import {
+  diffListings,
+  getStateLayout,
+  type ListedNodeFile,
+  readFileListing,
+  relativeConfigDir,
+  STATE_PART,
+  sumFileBytes,
+  untarScript,
+} from './parts.ts'
+import { fetchSegments, getReplayUntil, planReplay, requireNewArchive, requireTargetReached, toReplayError } from './wal.ts'
+import { provisionNodes } from './nodes-up.ts'
 import { listNodeFiles } from './stage.ts'
 import { rollBackCommit, replaceCluster } from './swap.ts'
-import { fetchSegments, planReplay } from './wal.ts'
 
 export function createInPlaceRestore(origin: RaftContext): InPlaceRestore {
   return {

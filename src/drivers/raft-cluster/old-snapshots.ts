@@ -1,11 +1,13 @@
 /** Prunes old snapshots on the nodes and selects obsolete WAL segments. */
 import type { SnapshotExpiry } from '../../contract/results.ts'
 import { parseDurationSeconds } from '../../core/duration.ts'
+import { findEntryGaps, planLogExpiry } from '../../core/log.ts'
 import type { Manifest } from '../../core/records.ts'
-import type { DriverContext, SnapshotRetentionRequest } from '../driver.ts'
-import { digestFiles, listingScript, parseListing } from './listing.ts'
-import { runLongOnNode, runOnNode, shellLine, type RaftNode, listNodes, type RaftContext, getShellError } from './node.ts'
-import { getInventoryValue } from './parts.ts'
+import type { DriverContext, LogRetentionPlan, LogRetentionRequest, SnapshotRetentionRequest } from '../driver.ts'
+import { runLongOnNode, runOnNode, shellLine, type RaftNode, listNodes, type RaftContext, getShellError } from './cluster.ts'
+import type { RaftClusterConfig } from './config.ts'
+import { digestFiles, getInventoryValue, listingScript, parseListing } from './parts.ts'
+import { getArchiveName, getSegmentPattern, parseSegments } from './wal.ts'
 
 /** Deletes snapshots that are older than `keep` and contained in a verified recovery point. Always keeps each node's newest snapshot. */
 export async function expireSnapshots(
@@ -52,3 +54,26 @@ async function listOldSnapshots(node: RaftNode, folder: string, keepSeconds: num
   ]
   return all.filter(({ at, name }) => Number(now) - at > keepSeconds && !newest.includes(name)).map(({ name }) => name)
 }
+
+/** Selects the WAL segments to prune: the segments that precede the oldest recovery point that uses the archive. */
+export function planWalPruning(
+  { wal }: Pick<RaftClusterConfig, 'wal'>,
+  { archive, held, points, before }: LogRetentionRequest,
+): LogRetentionPlan {
+  const [oldest] = points
+    .filter((manifest) => getInventoryValue(manifest, 'wal', 'archive') === archive)
+    .sort((a, b) => getLastEntry(a) - getLastEntry(b) || (a.id < b.id ? -1 : 1))
+  // Keep the current archive even if no recovery point uses it yet. An unused archive from before a restore can be pruned entirely.
+  if (!oldest && wal && getArchiveName(wal) === archive) return { go: [], left: 'no recovery point uses it yet' }
+  const segments = parseSegments(getSegmentPattern(wal), held)
+  const { go, needed } = planLogExpiry(segments, oldest ? getLastEntry(oldest) : Number.POSITIVE_INFINITY, before)
+  const gaps = oldest ? findEntryGaps(segments, getLastEntry(oldest)) : []
+  return {
+    go,
+    ...(oldest && needed > 0 && { needed: { segments: needed, by: oldest.id } }),
+    ...(oldest && gaps.length > 0 && { missing: { gaps, after: oldest.id } }),
+  }
+}
+
+/** Returns the last entry in a recovery point. Defaults to 0, so that all segments are kept. */
+const getLastEntry = (manifest: Manifest): number => Number(getInventoryValue(manifest, 'snapshot', 'index') ?? 0)

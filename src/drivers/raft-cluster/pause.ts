@@ -7,8 +7,18 @@
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../driver.ts'
-import { runAdminCommand, waitForLeader } from './cluster.ts'
-import { runOnNode, shellLine, type RaftNode, listNodes, type RaftContext, stagingRoot, getShellError, writeNodeFile } from './node.ts'
+import {
+  getShellError,
+  listNodes,
+  type RaftContext,
+  type RaftNode,
+  runAdminCommand,
+  runOnNode,
+  shellLine,
+  stagingRoot,
+  waitForLeader,
+  writeNodeFile,
+} from './cluster.ts'
 
 export interface WritePause {
   since: number

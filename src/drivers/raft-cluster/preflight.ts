@@ -3,8 +3,16 @@ import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
 import { measureNodeBytes } from './capture.ts'
-import { readClusterInfo, type RaftClusterInfo, waitForLeader } from './cluster.ts'
-import { existsOnNode, type RaftNode, listNodes, type RaftContext, getShellError } from './node.ts'
+import {
+  existsOnNode,
+  getShellError,
+  listNodes,
+  type RaftClusterInfo,
+  type RaftContext,
+  type RaftNode,
+  readClusterInfo,
+  waitForLeader,
+} from './cluster.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 

@@ -4,18 +4,35 @@ import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
-import { stopMarked } from '../../process/marked.ts'
+import { stopMarked } from '../../process/in-folder.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { requireManifestPart } from '../common/part.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, ReplayStopTarget } from '../driver.ts'
 import { createMarkedDir, removeMarkedDir, requireMarkedDir } from '../common/own-folder.ts'
-import { buildCommand } from './cluster.ts'
-import { sumFileBytes } from './listing.ts'
-import { listNodes, type RaftContext } from './node.ts'
-import { readFileListing, nodeOfConfig, STATE_PART, untarScript } from './parts.ts'
-import { relativeConfigDir, resolveConfigDir, restoredDataDir, getStateLayout, scratchNodeDir, scratchWalDir } from './places.ts'
-import { hasPassedTarget, type ReplayStop, requireTargetReached, toReplayError, getReplayUntil } from './replay.ts'
-import { fetchSegments, describeReplicaWal, planReplay } from './wal.ts'
+import { buildCommand, listNodes, type RaftContext } from './cluster.ts'
+import {
+  getStateLayout,
+  nodeOfConfig,
+  readFileListing,
+  relativeConfigDir,
+  resolveConfigDir,
+  restoredDataDir,
+  scratchNodeDir,
+  scratchWalDir,
+  STATE_PART,
+  sumFileBytes,
+  untarScript,
+} from './parts.ts'
+import {
+  describeReplicaWal,
+  fetchSegments,
+  getReplayUntil,
+  hasPassedTarget,
+  planReplay,
+  type ReplayStop,
+  requireTargetReached,
+  toReplayError,
+} from './wal.ts'
 import { copyForNode, startScratchNode } from './scratch.ts'
 import { describeCommand } from '../../process/command.ts'
 import { orCancelled } from '../common/cancelled.ts'

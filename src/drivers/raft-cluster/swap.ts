@@ -9,9 +9,8 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/ids.ts'
 import type { Manifest } from '../../core/records.ts'
 import type { DriverContext, InPlaceCommitResult } from '../driver.ts'
-import { markRestored } from './history.ts'
-import { startCluster, startNode, stopAllNodes } from './nodes-up.ts'
-import { listAddressChanges } from './provision.ts'
+import { markRestored } from './wal.ts'
+import { listAddressChanges, startCluster, startNode, stopAllNodes } from './nodes-up.ts'
 import {
   siblingPath,
   runOnNode,
@@ -23,7 +22,7 @@ import {
   readNodeFile,
   getShellError,
   writeNodeFile,
-} from './node.ts'
+} from './cluster.ts'
 
 export interface ReplaceClusterOptions {
   confirm: string

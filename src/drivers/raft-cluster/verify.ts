@@ -5,12 +5,18 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
-import { runAdminCommand, buildCommand } from './cluster.ts'
+import { buildCommand, listNodes, type RaftContext, runAdminCommand } from './cluster.ts'
 import type { RaftClusterConfig } from './config.ts'
-import { sumFileBytes, digestFiles, type ListedNodeFile, listingScript, parseListing } from './listing.ts'
-import { listNodes, type RaftContext } from './node.ts'
-import { getInventoryValue } from './parts.ts'
-import { restoredDataDir, getStateLayout } from './places.ts'
+import {
+  digestFiles,
+  getInventoryValue,
+  getStateLayout,
+  type ListedNodeFile,
+  listingScript,
+  parseListing,
+  restoredDataDir,
+  sumFileBytes,
+} from './parts.ts'
 import { type ScratchClusterConfig, startScratchNode } from './scratch.ts'
 
 export interface RaftVerifyOptions {

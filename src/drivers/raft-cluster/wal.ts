@@ -2,19 +2,26 @@
 import { mkdir, readdir, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { compareEntryRanges, parseEntryRange, type EntryGap } from '../../core/log.ts'
-import type { LogSegment } from '../../core/log-expiry.ts'
+import { compareEntryRanges, type EntryGap, type LogSegment, parseEntryRange } from '../../core/log.ts'
 import type { RecoveryWindows } from '../../core/planning.ts'
 import type { Manifest } from '../../core/records.ts'
-import { copyLargeFile } from '../../process/local-files.ts'
+import { copyLargeFile } from '../../process/watchdog.ts'
 import { type ArchivedWalFile, listWalFiles } from '../../wal/contents.ts'
-import { readWalWithFallback } from '../../wal/elsewhere.ts'
-import { fetchWal } from '../../wal/fetch.ts'
-import { parseWalName } from '../../wal/names.ts'
-import { findWalRecord } from '../../wal/record.ts'
-import type { DriverContext, DriverDependencies, ReplayStopTarget } from '../driver.ts'
+import { fetchWal, readWalWithFallback } from '../../wal/fetch.ts'
+import { findWalRecord, parseWalName } from '../../wal/names.ts'
+import type { DriverContext, DriverDependencies, ReplayStopTarget, RestoreOutput } from '../driver.ts'
+import {
+  getShellError,
+  listNodes,
+  type RaftContext,
+  type RaftNode,
+  readNodeFile,
+  runOnNode,
+  shellLine,
+  siblingPath,
+  writeNodeFile,
+} from './cluster.ts'
 import { DEFAULT_SEGMENT_PATTERN, type RaftClusterConfig } from './config.ts'
-import type { RaftContext } from './node.ts'
 import { getInventoryValue } from './parts.ts'
 
 export interface SegmentTimes {
@@ -206,7 +213,7 @@ function requireRecordedArchive(manifest: Manifest): string {
   })
 }
 
-export function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
+function walGapError(name: string, { from, to }: EntryGap): HoldfastError {
   return new HoldfastError('TARGET_OUT_OF_RANGE', `the archive ${name} has a gap: entries ${from} to ${to} are missing`, {
     object: name,
     next: 'choose a moment before the gap, or after the next recovery point; back up now, so that later moments can be recovered',
@@ -280,4 +287,119 @@ export function computeRecoveryWindows({ segments }: RaftWalArchive): RecoveryWi
     Object.assign(windows.at(-1)?.to ?? {}, { lsn: `entry ${through}`, time, wal: name })
   }
   return { windows, gaps }
+}
+
+/**
+ * Path of the file that names the archive a node used before it was restored. A restored cluster reuses entry numbers, and segment names do
+ * not reveal that, so it must not continue the old archive.
+ */
+const restoreMarkerPath = (node: RaftNode): string => siblingPath(node, 'restored-from-archive')
+
+/** Returns the archive to record in a new recovery point. Returns a warning instead if the archive predates a restore of the cluster. */
+export async function getArchiveForBackup(
+  { config }: RaftContext,
+  node: RaftNode,
+  signal: AbortSignal,
+): Promise<{ archive?: string; warning?: string }> {
+  if (!config.wal) return {}
+  const archive = getArchiveName(config.wal)
+  const before = (await readNodeFile(node, restoreMarkerPath(node), signal))?.trim()
+  if (before !== archive) return { archive }
+  return {
+    warning: `Cannot recover to a point in time from this backup: the cluster was restored, and ${archive} still has its old log. Set another archive`,
+  }
+}
+
+/**
+ * Checks that neither the source nor any node's configuration still names the recovery point's archive.
+ * @throws SOURCE_UNFIT if the restored cluster would write to that archive.
+ */
+export async function requireNewArchive({ config }: RaftContext, manifest: Manifest): Promise<void> {
+  const old = getInventoryValue(manifest, 'wal', 'archive')
+  if (typeof old !== 'string' || !config.wal) return
+  const next = `set wal of the source and archive_command of every node to a new archive, and add ${old} to wal.earlier: older recovery points still need it`
+  if (getArchiveName(config.wal) === old)
+    throw new HoldfastError(
+      'SOURCE_UNFIT',
+      `Cannot restore ${manifest.id}: the restored cluster would mix its log with the one in ${old}`,
+      {
+        object: old,
+        next,
+      },
+    )
+  const word = `(^|[^[:alnum:]_/-])${old.replaceAll(/[^\w/-]/g, '\\$&')}([^[:alnum:]_-]|$)`
+  for (const node of listNodes(config)) {
+    if ((await getShellError(node)) !== undefined) continue
+    const found = await runOnNode(
+      node,
+      `if [ -d ${shellLine(node.configDir)} ]; then grep -rlE ${shellLine('-e', word)} ${shellLine('--', node.configDir)} || true; fi`,
+    )
+    if (found.trim() !== '')
+      throw new HoldfastError(
+        'SOURCE_UNFIT',
+        `Cannot restore: ${node.name} would archive its log into ${old} again: ${found.trim().split('\n').join(', ')}`,
+        {
+          object: node.name,
+          next,
+        },
+      )
+  }
+}
+
+/** Records the old archive's name on every node. Call it before the first node restarts. */
+export async function markRestored({ config }: RaftContext, manifest: Manifest, signal?: AbortSignal): Promise<void> {
+  const old = getInventoryValue(manifest, 'wal', 'archive')
+  if (typeof old !== 'string') return
+  for (const node of listNodes(config)) await writeNodeFile(node, restoreMarkerPath(node), `${old}\n`, signal)
+}
+
+/** A replay target later than every entry. */
+const END_OF_TIME = '9999-12-31T23:59:59Z'
+export const getReplayUntil = (to: ReplayStopTarget): string => to.time ?? END_OF_TIME
+
+export type ReplayStop = NonNullable<RestoreOutput['stoppedAt']>
+
+/** Converts a failed replay to INTEGRITY, because a retry cannot fix truncated or damaged WAL. */
+export function toReplayError(error: unknown, { archive }: WalReplayPlan, signal: AbortSignal): unknown {
+  if (signal.aborted || !(error instanceof HoldfastError) || error.code !== 'PROCESS_FAILED') return error
+  return new HoldfastError('INTEGRITY', `Cannot replay the log in ${archive.name}: ${error.message}`, {
+    object: archive.name,
+    cause: error,
+    next: 'choose a moment before the damage, or one after the next recovery point',
+  })
+}
+
+/**
+ * Returns where the replay stopped, based on the output of `commands.walReplay`.
+ * @throws TARGET_OUT_OF_RANGE if a gap may precede the target, and TARGET_NOT_REACHED if the archive ends before it.
+ */
+export function requireTargetReached(output: string, to: ReplayStopTarget, manifest: Manifest, route: WalReplayPlan): ReplayStop {
+  const { archive } = route
+  const { time, stopped_before: next } = parseReplayReport(output)
+  if (next === undefined && to.time !== undefined) {
+    // The replay saw no entry after the target, so entries before the target may be missing.
+    if (route.gap) throw walGapError(archive.name, route.gap)
+    const end = route.segments.at(-1)?.archivedAt
+    if (!end || route.wholeUntil.getTime() < Date.parse(to.time))
+      throw new HoldfastError(
+        'TARGET_NOT_REACHED',
+        `the archive ${archive.name} ends with entry ${route.through}${end ? `, written to until ${route.wholeUntil.toISOString()}` : ''}; later writes up to ${to.time} may be missing`,
+        {
+          object: manifest.id,
+          next: 'wait until the log is archived, choose an earlier moment, or use latest for everything that is archived',
+        },
+      )
+  }
+  return { paused: false, ...(typeof time === 'string' && { time }) }
+}
+
+/** Returns true if the replay saw an entry after the target, which shows that the WAL reaches the target. */
+export const hasPassedTarget = (output: string): boolean => parseReplayReport(output).stopped_before !== undefined
+
+function parseReplayReport(output: string): { time?: unknown; stopped_before?: unknown } {
+  try {
+    return JSON.parse(output) as { time?: unknown; stopped_before?: unknown }
+  } catch {
+    return {}
+  }
 }

@@ -1,8 +1,13 @@
 /** Connects to a Redis server and reads its state, identity and version. Errors name the address and never include the password. */
 import { readFile } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { Redis, type RedisOptions } from 'ioredis'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records.ts'
+import { run } from '../../process/run.ts'
 import { currentWatchdog, watchRequest } from '../../process/watchdog.ts'
+import { requireConfirmed } from '../common/confirm.ts'
 import type { RedisSourceConfig } from './config.ts'
 
 export type RedisClient = Redis
@@ -16,7 +21,7 @@ export interface RedisEndpoint {
   tls?: { caFile?: string | undefined; certFile?: string | undefined; keyFile?: string | undefined }
 }
 
-export async function resolveEndpoint(config: RedisSourceConfig, secret: (reference: string) => Promise<string>): Promise<RedisEndpoint> {
+async function resolveEndpoint(config: RedisSourceConfig, secret: (reference: string) => Promise<string>): Promise<RedisEndpoint> {
   const url = parseUrl(await secret(config.url))
   const username = config.username ? await secret(config.username) : decodeURIComponent(url.username)
   const password = config.password ? await secret(config.password) : decodeURIComponent(url.password)
@@ -232,3 +237,121 @@ export function buildCliOptions({ host, port, username, password, tls }: RedisEn
     env: password ? { REDISCLI_AUTH: password } : {},
   }
 }
+
+export interface ConfirmedRedisRestore {
+  manifest: Manifest
+  confirm: string
+}
+
+/**
+ * Returns `<host:port>/<run_id>`. A restart changes it and needs a new confirmation, because the server may have loaded other data. The
+ * data itself is not included, because it changes constantly.
+ */
+export async function computeFingerprint(client: RedisClient, address: string): Promise<string> {
+  return `${address}/${(await readInfo(client, 'server'))['run_id']}`
+}
+
+export async function requireConfirmedServer(
+  client: RedisClient,
+  address: string,
+  { manifest, confirm }: ConfirmedRedisRestore,
+): Promise<void> {
+  const target = `the live server ${address} has`
+  requireConfirmed(manifest, confirm, {
+    fingerprint: await computeFingerprint(client, address),
+    target,
+    meaning: 'this is the server to restore over',
+  })
+}
+
+/** Name of the FalkorDB module in `MODULE LIST`. */
+export const GRAPH_MODULE = 'graph'
+
+export interface RedisEngine {
+  name: 'redis' | 'valkey'
+  version: string
+}
+
+/**
+ * Identifies the engine from `INFO` fields. Valkey always reports `redis_version:7.2.4` for old clients, and its real version in
+ * `valkey_version`.
+ */
+export const parseEngine = ({ valkey_version: valkey, redis_version: redis = '' }: Record<string, string>): RedisEngine =>
+  valkey === undefined ? { name: 'redis', version: redis } : { name: 'valkey', version: valkey }
+
+/** Returns a label such as `7.0.15` or `valkey 8.1.1`. Content digests are comparable if the labels are equal. */
+export async function readEngineLabel(client: RedisClient): Promise<string> {
+  const { name, version } = parseEngine(await readInfo(client, 'server'))
+  return name === 'redis' ? version : `${name} ${version}`
+}
+
+/** Identifies a program's engine and version from its `--version` output. */
+export async function programEngine(program: string, signal?: AbortSignal): Promise<RedisEngine> {
+  const { stdout } = await run({ program, args: ['--version'] }, { signal })
+  const version = /(\d+\.\d+(?:\.\d+)*)/.exec(stdout)?.[1]
+  if (!version)
+    throw new HoldfastError('VERSION_UNFIT', `Cannot read the version of ${program}: it printed ${stdout.trim()}`, { object: program })
+  return { name: /valkey/i.test(stdout) ? 'valkey' : 'redis', version }
+}
+
+/**
+ * Returns `{ 'redis-check-rdb': version }`. Returns an empty object if the program treats `--version` as a file name, as `valkey-check-rdb`
+ * does since version 9.
+ * @throws VERSION_UNFIT if the output contains no version.
+ */
+export async function checkProgramVersion(program: string, signal?: AbortSignal): Promise<Record<string, string>> {
+  const { stdout } = await run({ program, args: ['--version'] }, { signal, accept: [0, 1] })
+  return /Checking RDB file/.test(stdout) ? {} : { 'redis-check-rdb': await programVersion(program, signal) }
+}
+
+export const programVersion = async (program: string, signal?: AbortSignal): Promise<string> =>
+  (await programEngine(program, signal)).version
+
+/** Compares two versions. The result is negative if `a` is older. */
+export function compareVersions(a: string, b: string): number {
+  const [left, right] = [a, b].map((text) => text.split('.').map(Number))
+  for (let index = 0; index < 3; index += 1) {
+    const difference = (left?.[index] ?? 0) - (right?.[index] ?? 0)
+    if (difference !== 0) return difference
+  }
+  return 0
+}
+
+/** Returns the release series, such as `7.0` for `7.0.15`. Versions in one series use the same file format. */
+export const getReleaseSeries = (version: string): string => version.split('.').slice(0, 2).join('.')
+
+/** Returns the versions of the loaded modules by name, excluding built-in modules. */
+export async function listModules(client: RedisClient): Promise<Record<string, string>> {
+  const rows = ((await client.call('MODULE', 'LIST')) as unknown[][]).map((row) => {
+    const field = (name: string) => String(row[row.indexOf(name) + 1] ?? '')
+    return { name: field('name'), version: field('ver'), path: field('path') }
+  })
+  return Object.fromEntries(rows.filter(({ name, path }) => path !== '' && path !== name).map(({ name, version }) => [name, version]))
+}
+
+export interface RedisContext {
+  config: RedisSourceConfig
+  /** The name of the source. */
+  source: string
+  server(): Promise<RedisEndpoint>
+}
+
+export function createRedisContext(
+  config: RedisSourceConfig,
+  wiring: { source: string; secret(reference: string): Promise<string> },
+): RedisContext {
+  return { config, source: wiring.source, server: () => resolveEndpoint(config, wiring.secret) }
+}
+
+const scratchRoot = ({ config }: RedisContext): string => config.scratchDir ?? tmpdir()
+
+/** Returns the directory in which one backup attempt inspects its RDB file. */
+export const inspectionDir = (work: RedisContext, id: string, attempt: number): string =>
+  join(scratchRoot(work), `holdfast-look-${work.source}-${id}-${attempt}`)
+
+/** Returns the path at which a recovery point's saved RDB file is kept until the upload. */
+export const savedRdbPath = (work: RedisContext, id: string): string => join(scratchRoot(work), `holdfast-saved-${work.source}-${id}.rdb`)
+
+/** Returns the default directory for a restore in place. */
+export const defaultRestoreDir = (work: RedisContext, id: string): string =>
+  join(scratchRoot(work), `holdfast-restore-${work.source}-${id}`)

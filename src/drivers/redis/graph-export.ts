@@ -3,19 +3,25 @@
  *
  * The export has one command per line. It is independent of the server version and can be loaded with `redis-cli < file`.
  */
+import { createInterface } from 'node:readline'
+import type { Readable } from 'node:stream'
 import { blake3 } from '@napi-rs/blake-hash'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { until } from '../../process/wait.ts'
 import type { RedisClient } from './connect.ts'
-import { quoteName, quoteString } from './graph-cypher.ts'
 import {
-  listConstraints,
   type GraphConstraint,
   type GraphEdge,
   type GraphIndex,
   type GraphNode,
+  listConstraints,
   listIndexes,
+  queryRows,
+  quoteName,
+  quoteString,
   readGraph,
 } from './graph-read.ts'
-import { digestLines, type GraphName } from './facts.ts'
+import { digestLines, graphInventoryKey, type GraphName } from './parts.ts'
 
 /** Temporary label and property that hold each node's original ID during an import, so that edges can find their endpoints. */
 export const HELPER = { label: '_Holdfast', key: '_holdfast' }
@@ -148,12 +154,56 @@ function quoteArgument(word: string): string {
 }
 
 /** Splits a line from `commandLine` into its arguments. */
-export function parseCommandLine(line: string): string[] {
+function parseCommandLine(line: string): string[] {
   return [...line.matchAll(/"((?:[^"\\]|\\.)*)"|(\S+)/g)].map(([, inner, bare]) =>
     bare !== undefined
       ? bare
       : (inner ?? '').replace(/\\x([0-9a-f]{2})|\\(.)/g, (_, hex: string | undefined, character: string) =>
           hex === undefined ? character : String.fromCharCode(Number.parseInt(hex, 16)),
         ),
+  )
+}
+
+/** Runs an export's commands against the graph `into`. Reads the stream to its end, where its integrity is checked. */
+export async function importGraph(client: RedisClient, into: GraphName, stream: Readable, signal?: AbortSignal): Promise<void> {
+  await client.select(into.db)
+  try {
+    for await (const line of createInterface({ input: stream, crlfDelay: Number.POSITIVE_INFINITY })) {
+      signal?.throwIfAborted()
+      await runLine(client, into, line)
+    }
+  } finally {
+    stream.destroy()
+    await client.select(0)
+  }
+  await awaitDefinitions(client, into, signal)
+}
+
+async function runLine(client: RedisClient, into: GraphName, line: string): Promise<void> {
+  const [command = '', ...words] = parseCommandLine(line)
+  words[command === 'GRAPH.CONSTRAINT' ? 1 : 0] = into.name
+  await client.call(command, ...words).catch((error: unknown) => {
+    throw new HoldfastError('PROCESS_FAILED', `Cannot import into ${graphInventoryKey(into)}: ${messageOf(error)}`, {
+      object: into.name,
+      cause: error,
+      details: { command: line.slice(0, 300) },
+    })
+  })
+}
+
+const DEFINITIONS_TIMEOUT_MS = 3_600_000
+
+/** Waits until all indexes and constraints are operational. The server builds them asynchronously. */
+async function awaitDefinitions(client: RedisClient, graph: GraphName, signal: AbortSignal | undefined): Promise<void> {
+  const states = async (what: string) =>
+    (await queryRows(client, graph, `CALL db.${what}() YIELD status RETURN status`)).map(([cell]) => String(cell?.[1]))
+  await until(
+    async () => {
+      const all = [...(await states('indexes')), ...(await states('constraints'))]
+      if (all.includes('FAILED'))
+        throw new HoldfastError('VERIFY_FAILED', `a constraint of ${graphInventoryKey(graph)} is violated`, { object: graph.name })
+      return all.every((state) => state === 'OPERATIONAL')
+    },
+    { timeoutMs: DEFINITIONS_TIMEOUT_MS, everyMs: 50, what: `the indexes and constraints of ${graphInventoryKey(graph)}`, signal },
   )
 }

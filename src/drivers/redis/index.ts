@@ -1,14 +1,13 @@
 /** Driver for Redis and FalkorDB, which backs up an RDB file, the ACL users and a Cypher export of each graph. */
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backupServer, removeSnapshot, createSnapshot } from './capture.ts'
 import type { RedisSourceConfig } from './config.ts'
 import { createInPlaceRestore } from './live.ts'
 import { preflight } from './preflight.ts'
-import { restoreScratch } from './restore.ts'
-import { destroyScratch } from './scratch.ts'
+import { destroyScratch, restoreScratch } from './restore.ts'
 import { verify } from './verify.ts'
-import { createRedisContext } from './work.ts'
+import { createRedisContext } from './connect.ts'
 
 /** Creates the driver for one Redis source. It connects only when an operation runs. */
 export async function createDriver(

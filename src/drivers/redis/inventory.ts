@@ -1,10 +1,9 @@
 /** Builds the inventory of a scratch server: counts and digests that every later restore of the same RDB file must reproduce. */
 import type { Inventory } from '../../core/records.ts'
-import { type RedisClient, readKeyspace } from './connect.ts'
-import { digestLines, graphInventoryKey, type GraphName } from './facts.ts'
+import { readEngineLabel, readKeyspace, type RedisClient } from './connect.ts'
+import { digestLines, graphInventoryKey, type GraphName } from './parts.ts'
 import { graphDigest } from './graph-export.ts'
 import { countGraph } from './graph-read.ts'
-import { readEngineLabel } from './versions.ts'
 
 export interface RedisInventoryOptions {
   depth: 'counts' | 'digests'

@@ -4,34 +4,54 @@
  * The server becomes a replica of a verified scratch server, is verified while it refuses writes, and is then promoted again. Clients stay
  * connected and can read.
  */
+import { mkdir, statfs } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
 import { join as under } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import type { VerificationCheck, Manifest } from '../../core/records.ts'
+import type { Manifest, VerificationCheck } from '../../core/records.ts'
 import { until } from '../../process/wait.ts'
 import { orCancelled } from '../common/cancelled.ts'
 import type { ArtifactSource, DriverContext, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
-import { type ConfirmedRedisRestore, requireConfirmedServer } from './confirm.ts'
-import { type RedisClient, describeRefusal, readInfo, formatAddress, readSetting, withServer, getWriteRefusal } from './connect.ts'
-import { compareInventories } from './facts.ts'
+import {
+  compareVersions,
+  type ConfirmedRedisRestore,
+  describeRefusal,
+  formatAddress,
+  getReleaseSeries,
+  getWriteRefusal,
+  GRAPH_MODULE,
+  listModules,
+  parseEngine,
+  programEngine,
+  readEngineLabel,
+  readInfo,
+  readKeyspace,
+  readSetting,
+  type RedisClient,
+  type RedisContext,
+  type RedisEngine,
+  refusalError,
+  requireConfirmedServer,
+  withServer,
+} from './connect.ts'
 import { fetchByReplication } from './fetch.ts'
 import { buildInventory } from './inventory.ts'
-import { requireEmpty, requireCanReplicate } from './live-fit.ts'
 import {
   awaitSynced,
+  buildSentinelReminders,
+  createReplicationLink,
+  discoverSentinels,
   establishReplicationId,
   isReplicaOf,
-  startReplication,
-  createReplicationLink,
   readReplicationLink,
+  requireNoFailover,
   RESTORE_PASSWORD_PREFIX,
+  startReplication,
   stopReplication,
 } from './live-link.ts'
-import { downloadRdb, getDatabaseCount } from './restore.ts'
-import { destroyScratch, makeScratch, rdbPath, startScratch, withScratch } from './scratch.ts'
-import { requireNoFailover, discoverSentinels, buildSentinelReminders } from './sentinel.ts'
+import { compareInventories } from './parts.ts'
+import { destroyScratch, downloadRdb, getDatabaseCount, makeScratch, rdbPath, startScratch, withScratch } from './restore.ts'
 import { getExpectedInventory, verify } from './verify.ts'
-import { readEngineLabel } from './versions.ts'
-import type { RedisContext } from './work.ts'
 
 export function createServerRestore(work: RedisContext, choice: DriverRestoreOptions) {
   return {
@@ -210,4 +230,113 @@ async function abortRestore(work: RedisContext, dir: string): Promise<void> {
     if (info['role'] === 'slave' && (left || (link && isReplicaOf(info, link)))) await stopReplication(client)
   })
   await destroyScratch(dir)
+}
+
+/** Checks that the live server can replicate the recovery point from a scratch server on this worker. */
+async function requireCanReplicate({ config, server }: RedisContext, client: RedisClient, manifest: Manifest): Promise<void> {
+  const info = await readInfo(client, 'server', 'replication', 'cluster', 'memory')
+  await requireRole(client, info)
+  // A replica stores the incoming RDB file on its disk, and may discard its data before it notices that it cannot.
+  const refusal = await getWriteRefusal(client)
+  if (refusal !== undefined) throw refusalError(formatAddress(await server()), refusal)
+  await requireNoFailover(await server(), client)
+  await requireSettings(client, manifest)
+  await requireVersions(config.programs.server, client, parseEngine(info), manifest)
+  const used = Number(manifest.consistency['usedMemory'] ?? 0)
+  const most = Number(info['maxmemory'])
+  if (most > 0 && used > most)
+    throw new HoldfastError(
+      'SPACE_SHORT',
+      `Cannot restore in place: the data needs ${used} bytes of memory, and maxmemory of the server is ${most}`,
+      {
+        object: 'maxmemory',
+        next: 'raise maxmemory of the server',
+      },
+    )
+  const folder = config.scratchDir ?? tmpdir()
+  await mkdir(folder, { recursive: true })
+  const { bavail, bsize } = await statfs(folder)
+  // Two RDB files are needed: the recovery point's, and the live server's for the comparison.
+  if (bavail * bsize < 2 * manifest.sizeBytes)
+    throw new HoldfastError(
+      'SPACE_SHORT',
+      `Cannot restore: ${folder} on the worker has ${bavail * bsize} bytes free, and the restore needs ${2 * manifest.sizeBytes}`,
+      {
+        object: folder,
+      },
+    )
+}
+
+async function requireEmpty(client: RedisClient): Promise<void> {
+  const has = Object.entries(await readKeyspace(client)).map(([db, { keys }]) => `${keys} keys in db ${db}`)
+  if (has.length > 0)
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot restore with --mode empty: the live server has ${has.join(', ')}`, {
+      next: 'use --mode replace, or leave --mode out',
+    })
+}
+
+async function requireRole(client: RedisClient, info: Record<string, string>): Promise<void> {
+  if (info['cluster_enabled'] === '1')
+    throw unsuitableServerError('the live server is a node of a cluster', 'restore to a new instance, and copy back what you need')
+  // An abandoned restore may have left the server as a replica of an unreachable master. Allow that.
+  const isLeftByRestore = info['master_port'] === '0' || (await readSetting(client, 'masterauth'))?.startsWith(RESTORE_PASSWORD_PREFIX)
+  if (info['role'] === 'slave' && !isLeftByRestore)
+    throw unsuitableServerError('the live server is a replica', 'restore its master in place')
+}
+
+async function requireSettings(client: RedisClient, manifest: Manifest): Promise<void> {
+  const readOnly = await readSetting(client, 'replica-read-only')
+  if (readOnly === undefined)
+    throw unsuitableServerError(
+      'the user of the source may not change the replication of the server',
+      'allow it for the restore: ACL SETUSER <user> +config +replicaof',
+    )
+  if (readOnly !== 'yes')
+    throw unsuitableServerError('the live server would accept writes during the restore, and lose them', 'CONFIG SET replica-read-only yes')
+  if ((await readSetting(client, 'tls-replication')) === 'yes')
+    throw unsuitableServerError(
+      'the live server replicates only with TLS, which the temporary server does not have',
+      'switch it off during the restore: CONFIG SET tls-replication no',
+    )
+  const databases = Number(await readSetting(client, 'databases'))
+  if (databases < getDatabaseCount(manifest))
+    throw unsuitableServerError(
+      `the live server has ${databases} databases; the source had ${getDatabaseCount(manifest)}`,
+      'raise databases in its configuration',
+    )
+}
+
+/**
+ * Requires the live and scratch servers to have the same engine and release series. An older server cannot read the RDB that the scratch
+ * server sends.
+ */
+async function requireVersions(program: string, client: RedisClient, live: RedisEngine, manifest: Manifest): Promise<void> {
+  const own = await programEngine(program)
+  // If the backup is from another engine, an incompatibility shows when the scratch server loads it, before any data is replaced.
+  const was = manifest.versions[live.name] ?? live.version
+  const isSame = own.name === live.name && getReleaseSeries(own.version) === getReleaseSeries(live.version)
+  if (!isSame || compareVersions(getReleaseSeries(live.version), getReleaseSeries(was)) < 0)
+    throw new HoldfastError(
+      'VERSION_UNFIT',
+      `Cannot restore in place: the live server is ${live.name} ${live.version}, ${program} is ${own.name} ${own.version}, and the recovery point is from ${was}`,
+      {
+        object: program,
+        next: `set programs.server to a ${live.name}-server ${getReleaseSeries(live.version)}, like the live server; a server that is older than the recovery point cannot read it`,
+      },
+    )
+  const graphs = manifest.versions[`module ${GRAPH_MODULE}`]
+  const has = graphs && (await listModules(client))[GRAPH_MODULE]
+  if (graphs && (has === undefined || Number(has) < Number(graphs)))
+    throw new HoldfastError(
+      'VERSION_UNFIT',
+      `Cannot restore the graphs: they need the module in version ${graphs}, and the live server has ${has ?? 'none'}`,
+      {
+        object: GRAPH_MODULE,
+        next: 'load that version of the module, or a later one, into the live server',
+      },
+    )
+}
+
+function unsuitableServerError(message: string, next: string): HoldfastError {
+  return new HoldfastError('SOURCE_UNFIT', message, { next })
 }

@@ -3,17 +3,23 @@ import { access, constants } from 'node:fs/promises'
 import { freemem } from 'node:os'
 import { HoldfastError } from '../../core/errors.ts'
 import type { DriverContext, PreflightResult } from '../driver.ts'
-import { type RedisClient, describeRefusal, readInfo, formatAddress, readSetting, withServer, getWriteRefusal } from './connect.ts'
 import {
   checkProgramVersion,
   compareVersions,
-  type RedisEngine,
-  parseEngine,
+  describeRefusal,
+  formatAddress,
+  getWriteRefusal,
   GRAPH_MODULE,
   listModules,
+  parseEngine,
   programVersion,
-} from './versions.ts'
-import type { RedisContext } from './work.ts'
+  readInfo,
+  readSetting,
+  type RedisClient,
+  type RedisContext,
+  type RedisEngine,
+  withServer,
+} from './connect.ts'
 
 type PreflightCheck = PreflightResult['findings'][number]
 type Info = Record<string, string>

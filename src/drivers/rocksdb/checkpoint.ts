@@ -10,11 +10,8 @@ import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import type { BackupRequest, DriverContext, SnapshotHandle } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { listStoreFiles, missingDirectoryError } from './files.ts'
-import { findLockHolders } from './holders.ts'
-import { runLdb, summarizeOutput } from './ldb.ts'
-import { exists, getCheckpointDir, cloneStoreFiles, statIfExists } from './places.ts'
-import { countUnflushed, requireUnflushed, type UnflushedWrites } from './unflushed.ts'
+import { cloneStoreFiles, exists, findLockHolders, getCheckpointDir, listStoreFiles, missingDirectoryError, statIfExists } from './files.ts'
+import { type LdbTarget, listColumnFamilies, readNumericProperty, runLdb, summarizeOutput } from './ldb.ts'
 import { copyOptions, copyWal, requireWalDir, separateWalDir } from './wal.ts'
 
 export interface RocksdbDriverOptions {
@@ -195,4 +192,37 @@ async function copyRawFiles(path: string, into: string): Promise<void> {
   await cloneStoreFiles(names, path, into)
   await copyWal(path, into)
   await copyOptions(path, into)
+}
+
+/**
+ * Number of writes (puts, deletes and merges) that exist only in the WAL, by column family.
+ *
+ * While the MANIFEST is unchanged, a checkpoint and its source have the same SST files and can differ only in these writes. Counting them
+ * is cheap, and works while a writer is running.
+ */
+export type UnflushedWrites = ReadonlyMap<string, number>
+
+/** Opens the database read-only, which replays its WAL into memtables. Throws INTEGRITY if `ldb` cannot open it. */
+async function countUnflushed(target: LdbTarget): Promise<UnflushedWrites> {
+  const counts = new Map<string, number>()
+  for (const family of await listColumnFamilies(target))
+    counts.set(family, await readNumericProperty(target, family, 'num-entries-active-mem-table'))
+  return counts
+}
+
+/** Throws INTEGRITY unless `checkpoint` has at least the writes that were counted in the source `path` before it was taken. */
+async function requireUnflushed(checkpoint: LdbTarget, path: string, expected: UnflushedWrites): Promise<void> {
+  const found = await countUnflushed(checkpoint)
+  const missing = [...expected]
+    .filter(([family, writes]) => (found.get(family) ?? -1) < writes)
+    .map(
+      ([family, writes]) =>
+        `column family ${family} has ${writes} writes since its last flush, and the checkpoint has ${found.get(family) ?? 0}`,
+    )
+  if (missing.length === 0) return
+  throw new HoldfastError('INTEGRITY', `Cannot back up ${path}: the checkpoint is incomplete: ${missing.join('; ')}`, {
+    object: path,
+    retryable: true,
+    next: 'set checkpoint.command to a command that flushes the store or includes its WAL files, like Checkpoint::CreateCheckpoint',
+  })
 }

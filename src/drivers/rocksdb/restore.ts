@@ -7,10 +7,10 @@ import type { Artifact, Manifest } from '../../core/records.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { mapOrdered } from '../common/in-order.ts'
-import { syncFileSystem } from '../common/sync-file-system.ts'
+import { syncFileSystem } from '../common/own-folder.ts'
 import type { ArtifactSource, DriverContext, RestoreOutput, DriverRestoreOptions } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { getScratchStorePath, exists, makeScratch, removeScratch, statIfExists } from './places.ts'
+import { getScratchStorePath, exists, makeScratch, removeScratch, statIfExists } from './files.ts'
 
 export async function restore(
   config: RocksdbSourceConfig,

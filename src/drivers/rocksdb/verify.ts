@@ -8,9 +8,8 @@ import { run } from '../../process/run.ts'
 import { digestOfFile } from '../common/file-digest.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import type { RocksdbSourceConfig } from './config.ts'
-import { type RocksdbFile, listStoreFiles, missingDirectoryError, computeDirectoryDigest } from './files.ts'
+import { cloneStoreFiles, computeDirectoryDigest, exists, listStoreFiles, missingDirectoryError, type RocksdbFile } from './files.ts'
 import { listColumnFamilies, estimateKeyCount, type LdbTarget, scanAllKeys, getValueHex } from './ldb.ts'
-import { exists, cloneStoreFiles } from './places.ts'
 
 export interface RocksdbVerifyDepth {
   depth: 'restore' | 'full'

@@ -2,8 +2,8 @@
 import { readdir, readFile, realpath, rm, writeFile } from 'node:fs/promises'
 import { isAbsolute, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
-import { copyLargeFile } from '../../process/local-files.ts'
-import { exists } from './places.ts'
+import { copyLargeFile } from '../../process/watchdog.ts'
+import { exists } from './files.ts'
 
 const WAL_FILE = /^(\d+)\.log$/
 const OPTIONS_FILE = /^OPTIONS-(\d+)$/

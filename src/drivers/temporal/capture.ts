@@ -3,21 +3,32 @@
  */
 import { Readable } from 'node:stream'
 import { createOmissions, excludedBy } from '../../core/omissions.ts'
-import { canonicalBytes, blake3Hex } from '../../catalog/canonical.ts'
+import { canonicalBytes, blake3Hex } from '../../catalog/signing.ts'
 import { parseDurationSeconds } from '../../core/duration.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Artifact, Inventory, Manifest } from '../../core/records.ts'
-import { requireManifestPart } from '../common/part.ts'
-import { sumFacts } from '../common/counts.ts'
+import { requireManifestPart, sumFacts } from '../common/part.ts'
 import type { ArtifactSink, BackupOutput, BackupRequest, DriverContext } from '../driver.ts'
-import { type BundleLimits, type StoredBundles, storeBundles } from './bundles.ts'
+import {
+  type BundleLimits,
+  type HistoryCoverage,
+  indexPart,
+  type RunGroup,
+  SETTINGS_PARTS,
+  storeBundles,
+  type StoredBundles,
+  sumBundles,
+} from './bundles.ts'
 import type { TemporalSourceConfig } from './config.ts'
-import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
+import {
+  type ExecutionInfo,
+  type NamespaceEndpoint,
+  type NamespaceSession,
+  withNamespaceSession,
+} from '../../temporal/namespace-session.ts'
 import { CLOSED_STATUSES, fetchHistory, type FetchedHistory } from './history.ts'
 import { mapOrdered } from '../common/in-order.ts'
-import type { ExecutionInfo } from '../../temporal/messages.ts'
 import { summarizeNamespace, readSearchAttributes, readNamespace } from './namespace.ts'
-import { type HistoryCoverage, type RunGroup, indexPart, SETTINGS_PARTS, sumBundles } from './records.ts'
 import { hashScheduleDefinition, isPaused, readSchedules } from './schedules.ts'
 
 /** Keeps a bundle quick to read, while a million runs need only hundreds of objects. */

@@ -1,8 +1,16 @@
 /** Fetches the history of a workflow run as raw protobuf bytes and checks that it is complete. */
 import { Reader } from 'protobufjs'
 import { HoldfastError } from '../../core/errors.ts'
-import { GRPC, getGrpcStatusCode, type NamespaceSession } from '../../temporal/namespace-session.ts'
-import { EventType, type ExecutionInfo, GetWorkflowExecutionHistoryRequest, History, type HistoryEvent } from '../../temporal/messages.ts'
+import {
+  EventType,
+  type ExecutionInfo,
+  getGrpcStatusCode,
+  GetWorkflowExecutionHistoryRequest,
+  GRPC,
+  History,
+  type HistoryEvent,
+  type NamespaceSession,
+} from '../../temporal/namespace-session.ts'
 
 export interface FetchedHistory {
   info: ExecutionInfo

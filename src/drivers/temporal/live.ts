@@ -3,17 +3,32 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { requireConfirmed } from '../common/confirm.ts'
-import type { DriverDependencies, InPlaceCommitContext, InPlaceRestore, DriverRestoreOptions, InPlaceCommitResult } from '../driver.ts'
-import type { TemporalSourceConfig } from './config.ts'
+import { until } from '../../process/wait.ts'
+import { connectionSettings } from '../../temporal/connection.ts'
 import { type NamespaceEndpoint, type NamespaceSession, withNamespaceSession } from '../../temporal/namespace-session.ts'
-import { applySettings } from './fill.ts'
-import { findNamespace } from './namespace.ts'
-import { rejectOwnNamespace } from './own.ts'
-import { restoreToScratch } from './restore.ts'
+import { requireConfirmed } from '../common/confirm.ts'
+import type { DriverDependencies, DriverRestoreOptions, InPlaceCommitContext, InPlaceCommitResult, InPlaceRestore } from '../driver.ts'
+import type { TemporalSourceConfig } from './config.ts'
+import {
+  addMissingSearchAttributes,
+  describeArchival,
+  findConflictingAttributes,
+  findNamespace,
+  readSearchAttributes,
+  registerNamespace,
+  updateNamespace,
+} from './namespace.ts'
+import {
+  createScheduleIfMissing,
+  describeOpenRuns,
+  type NamespaceRestoreSelection,
+  type NamespaceSettings,
+  readNamespaceSettings,
+  resolveSelection,
+  restoreToScratch,
+} from './restore.ts'
+import { buildRestoredState, findSchedule, findSchedules, isPaused, isRestoredFrom, updateSchedule } from './schedules.ts'
 import { destroyScratch } from './scratch.ts'
-import { readNamespaceSettings, resolveSelection } from './recreate.ts'
-import { requireNoConflicts } from './there.ts'
 import { verifyNamespace } from './verify.ts'
 
 type OrchestratorWiring = Pick<DriverDependencies, 'orchestrator'>
@@ -94,4 +109,131 @@ async function commitRestore({ session, wiring, manifest, confirm, filling }: Co
   const chosen: DriverRestoreOptions = isConfirmedAsMissing ? { ...choice, mode: 'empty' } : choice
   await requireNoConflicts(session, manifest, settings, chosen)
   return applySettings({ session, manifest, settings, wanted, filling: { ...filling, choice: chosen } })
+}
+
+export interface ApplySettingsJob {
+  session: NamespaceSession
+  manifest: Manifest
+  settings: NamespaceSettings
+  wanted: NamespaceRestoreSelection
+  filling: InPlaceCommitContext
+}
+
+/** Creates the missing namespace, search attributes and schedules, and returns follow-up notes for the operator. */
+async function applySettings(job: ApplySettingsJob): Promise<InPlaceCommitResult> {
+  const { session, settings, filling } = job
+  const { signal } = filling.context
+  if (!(await findNamespace(session))) await registerNamespace(session, settings.namespace, signal)
+  else if (filling.choice.mode === 'replace') await updateNamespace(session, settings.namespace)
+  await addMissingSearchAttributes(session, settings.attributes, signal)
+  const left = await applySchedules(job)
+  return { database: session.namespace, notes: buildOperatorNotes(job, left) }
+}
+
+/** Creates or replaces the schedules. Returns the IDs of existing schedules that were left unchanged. */
+async function applySchedules({
+  session,
+  manifest,
+  settings,
+  wanted,
+  filling: { choice, context, dir },
+}: ApplySettingsJob): Promise<string[]> {
+  const point = `${manifest.source}/${manifest.id}`
+  const how = { point, running: wanted.running, dir }
+  const left: string[] = []
+  for (const [parts, record] of settings.schedules.entries()) {
+    if (parts % 50 === 0) context.onProgress({ phase: 'schedules', parts })
+    if (await createScheduleIfMissing(session, record, how)) continue
+    if (choice.mode === 'replace') {
+      await updateSchedule(session, record, point, wanted.running)
+      // The server acknowledges an update before the schedule's workflow applies it.
+      const { notes, paused = false } = buildRestoredState(record, point, wanted.running)
+      const isApplied = async () => {
+        const found = await findSchedule(session, record.id)
+        return found !== undefined && found.schedule.state?.notes === notes && isPaused(found) === paused
+      }
+      await until(isApplied, { timeoutMs: 60_000, what: `the schedule ${record.id} to show its restored state`, signal: context.signal })
+    } else {
+      const found = await findSchedule(session, record.id)
+      if (found && !isRestoredFrom(found, point)) left.push(record.id)
+    }
+  }
+  return left
+}
+
+function buildOperatorNotes({ session, manifest, settings, wanted }: ApplySettingsJob, unchangedIds: string[]): string[] {
+  const on = `--address ${session.address} --namespace ${session.namespace}`
+  const paused = settings.schedules.filter((record) => !isPaused(record)).length
+  const archival = describeArchival(settings.namespace)
+  const some = (ids: string[]) => ids.slice(0, 10).join(', ')
+  return [
+    ...(wanted.schedules && !wanted.running && paused > 0
+      ? [`${paused} schedules are now paused. To start one: temporal schedule toggle ${on} --unpause --schedule-id <id>`]
+      : []),
+    ...(unchangedIds.length > 0 ? [`${unchangedIds.length} existing schedules were not changed: ${some(unchangedIds)}`] : []),
+    ...(archival === undefined ? [] : [`archival was on, and must be set up again: ${archival}`]),
+    ...describeOpenRuns(manifest),
+    'closed runs cannot be restored to a namespace. Their histories are in the recovery point, where you can read and replay them',
+  ]
+}
+
+/**
+ * Throws SOURCE_UNFIT if the target is the namespace that runs Holdfast, because the restore would modify its own namespace midway.
+ * Compares namespace IDs, which are the same at every address and in every replicated cluster.
+ */
+async function rejectOwnNamespace(session: NamespaceSession, { orchestrator }: Pick<DriverDependencies, 'orchestrator'>): Promise<void> {
+  const { address, namespace } = orchestrator
+  const place: NamespaceEndpoint = { address, namespace, options: async () => connectionSettings(address) }
+  const [own, live] = [await withNamespaceSession(place, undefined, findNamespace), await findNamespace(session)]
+  if (!live || own?.namespaceInfo.id !== live.namespaceInfo.id) return
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore ${session.namespace} at ${session.address} in place: it runs this restore`, {
+    object: session.namespace,
+    next: 'restore to a new namespace, and copy what you need by hand; or run Holdfast in another namespace. For the database of Temporal itself see src/drivers/temporal/README.md',
+  })
+}
+
+/**
+ * Returns the IDs of the backed-up schedules that already exist, except those restored from the same recovery point. Fetches each by ID,
+ * because the list of schedules is only eventually consistent.
+ */
+async function findConflictingSchedules(
+  session: NamespaceSession,
+  manifest: Manifest,
+  { schedules }: NamespaceSettings,
+): Promise<string[]> {
+  const conflicts: string[] = []
+  for await (const found of findSchedules(session, schedules))
+    if (found && !isRestoredFrom(found, `${manifest.source}/${manifest.id}`)) conflicts.push(found.id)
+  return conflicts.sort()
+}
+
+/**
+ * Throws SOURCE_UNFIT if a search attribute has a different type, or if the mode is `empty` (the default) and a backed-up schedule already
+ * exists.
+ */
+async function requireNoConflicts(
+  session: NamespaceSession,
+  manifest: Manifest,
+  settings: NamespaceSettings,
+  { mode = 'empty' }: DriverRestoreOptions,
+): Promise<void> {
+  if (!(await findNamespace(session))) return
+  const [clash] = findConflictingAttributes(settings.attributes, await readSearchAttributes(session))
+  if (clash !== undefined)
+    throw new HoldfastError(
+      'SOURCE_UNFIT',
+      `Cannot restore into ${session.namespace}: its search attribute ${clash} has a different type than in the recovery point`,
+      {
+        object: clash,
+        next: `if nobody uses it, remove it: temporal operator search-attribute remove --name ${clash}`,
+      },
+    )
+  if (mode !== 'empty') return
+  const conflicts = await findConflictingSchedules(session, manifest, settings)
+  if (conflicts.length === 0) return
+  const shown = `${conflicts.slice(0, 5).join(', ')}${conflicts.length > 5 ? `, and ${conflicts.length - 5} more` : ''}`
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot restore into ${session.namespace}: it already has these schedules: ${shown}`, {
+    object: conflicts[0] ?? '',
+    next: 'use --mode upsert to add only missing schedules, or --mode replace to replace the existing ones',
+  })
 }

@@ -1,9 +1,8 @@
 /** Reads, creates and updates the settings and search attributes of a namespace. */
-import { canonicalBytes } from '../../catalog/canonical.ts'
+import { canonicalBytes } from '../../catalog/signing.ts'
 import { HoldfastError } from '../../core/errors.ts'
 import { until } from '../../process/wait.ts'
-import { GRPC, getGrpcStatusCode, type NamespaceSession } from '../../temporal/namespace-session.ts'
-import { toProtoDuration, IndexedValueType } from '../../temporal/messages.ts'
+import { getGrpcStatusCode, GRPC, IndexedValueType, type NamespaceSession, toProtoDuration } from '../../temporal/namespace-session.ts'
 
 /** The server's description of a namespace in protobufjs JSON: 64-bit integers are strings, and bytes are base64. */
 export interface NamespaceRecord {

@@ -7,7 +7,7 @@ import { fileURLToPath } from 'node:url'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import { run } from '../../process/run.ts'
 import type { DriverContext, RestoredInstance } from '../driver.ts'
-import { readIndexLines } from './read-bundle.ts'
+import { readIndexLines } from './bundles.ts'
 import type { ReplayRequest, ReplayVerdict } from '../../temporal/replay-program.ts'
 
 export interface ReplayCheck {

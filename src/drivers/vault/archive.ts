@@ -3,7 +3,7 @@ import { createHash, type Hash } from 'node:crypto'
 import { once } from 'node:events'
 import { createGunzip, type Gunzip } from 'node:zlib'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { readChunks } from '../../process/local-files.ts'
+import { readChunks } from '../../process/watchdog.ts'
 import { filterTar } from '../files/tar-reader.ts'
 
 export interface RaftSnapshotInfo {

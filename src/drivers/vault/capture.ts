@@ -2,7 +2,7 @@
 import { Readable } from 'node:stream'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Inventory } from '../../core/records.ts'
-import { sumFacts } from '../common/counts.ts'
+import { sumFacts } from '../common/part.ts'
 import type { ArtifactSink, BackupOutput, DriverContext } from '../driver.ts'
 import { validateSnapshotStream, type RaftSnapshotInfo } from './archive.ts'
 import { readInventory, readLeaderStatus, readSealStatus } from './facts.ts'

@@ -1,5 +1,5 @@
 /** Driver that backs up and restores Raft snapshots of Vault and OpenBao. */
-import { rejectPointInTimeTarget } from '../common/one-moment.ts'
+import { rejectPointInTimeTarget } from '../common/part.ts'
 import type { DriverDependencies, SourceDriver } from '../driver.ts'
 import { backUpVault } from './capture.ts'
 import type { VaultSourceConfig } from './config.ts'

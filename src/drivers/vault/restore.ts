@@ -8,18 +8,18 @@ import type { ArtifactSource, DriverContext, RestoreOutput } from '../driver.ts'
 import { validateSnapshotFile, type RaftSnapshotInfo } from './archive.ts'
 import { requireSealingToken } from './lasting-token.ts'
 import {
-  snapshotFilePath,
   cleanUpScratch,
-  originalScratchEndpoint,
+  ensureUnsealed,
   FORCE_SNAPSHOT_PATH,
+  originalScratchEndpoint,
   requireNotSourceNode,
   restoredScratchEndpoint,
   sealAfterRestore,
+  snapshotFilePath,
   writeJournal,
 } from './scratch.ts'
 import { sendSnapshot } from './send.ts'
 import { hasHttpStatus, type VaultSourceContext, withVault } from './server.ts'
-import { ensureUnsealed } from './unseal.ts'
 
 export async function restoreScratch(
   vaultContext: VaultSourceContext,

@@ -7,14 +7,14 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseDurationSeconds } from '../../core/duration.ts'
-import { HoldfastError } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records.ts'
-import { becomesTrue } from '../../process/wait.ts'
+import { becomesTrue, until } from '../../process/wait.ts'
 import { writeDurably } from '../../storage/durable.ts'
 import { removeMarkedDir } from '../common/own-folder.ts'
 import { SNAPSHOT_PATH } from './capture.ts'
 import { readLeaderStatus, readSealStatus } from './facts.ts'
-import { hasHttpStatus, type VaultEndpoint, sourceEndpoint, type VaultClient, type VaultSourceContext, withVault } from './server.ts'
+import { hasHttpStatus, sourceEndpoint, type VaultClient, type VaultEndpoint, type VaultSourceContext, withVault } from './server.ts'
 
 export const FORCE_SNAPSHOT_PATH = `${SNAPSHOT_PATH}-force`
 export const snapshotFilePath = (dir: string): string => join(dir, 'raft.snap')
@@ -122,4 +122,43 @@ export async function cleanUpScratch(vaultContext: VaultSourceContext, dir: stri
   const journal = await readJournal(dir)
   if (journal?.url !== undefined && journal.url === vaultContext.config.scratch?.url) await sealScratch(vaultContext)
   await removeMarkedDir(dir)
+}
+
+/** Unseals the scratch server with `scratch.unsealKeys` if it is sealed, and waits until it is active. */
+export async function ensureUnsealed(vaultContext: VaultSourceContext, vault: VaultClient): Promise<void> {
+  const { initialized, sealed } = await readSealStatus(vault)
+  if (!initialized)
+    throw new HoldfastError('SOURCE_UNFIT', `Cannot use the scratch server ${vault.url}: it is not initialised`, {
+      object: vault.url,
+      next: 'initialise and unseal it once',
+    })
+  if (sealed) await unseal(vaultContext, vault)
+  const active = async () => (await vault.ask('GET', 'sys/health', { accept: [429, 472, 473, 503] })).status === 200
+  await until(active, {
+    timeoutMs: parseDurationSeconds(vaultContext.config.timeouts.request) * 1000,
+    what: `the scratch ${vault.url} to be active`,
+    ...(vault.signal && { signal: vault.signal }),
+  })
+}
+
+/** The list may hold several generations of keys with different thresholds, so every consecutive run of `threshold` keys is tried. */
+async function unseal(vaultContext: VaultSourceContext, vault: VaultClient): Promise<void> {
+  const keys = await Promise.all((vaultContext.config.scratch?.unsealKeys ?? []).map((reference) => vaultContext.secret(reference)))
+  const { t: threshold } = await readSealStatus(vault)
+  let refused = 'it needs more unseal keys'
+  for (let first = 0; first + threshold <= keys.length; first += 1) {
+    await vault.ask('PUT', 'sys/unseal', { body: { reset: true } })
+    for (const key of keys.slice(first, first + threshold)) {
+      const result = await vault.ask('PUT', 'sys/unseal', { body: { key } }).catch((error: unknown) => {
+        if (!hasHttpStatus(error, 400, 500)) throw error
+        return messageOf(error)
+      })
+      if (typeof result === 'string') refused = result
+    }
+    if (!(await readSealStatus(vault)).sealed) return
+  }
+  throw new HoldfastError('SOURCE_UNFIT', `Cannot unseal the scratch server ${vault.url} with scratch.unsealKeys: ${refused}`, {
+    object: vault.url,
+    next: `add the ${threshold} keys that the source had at the time of the backup to scratch.unsealKeys; if the scratch server has its own keys, unseal it once by hand`,
+  })
 }

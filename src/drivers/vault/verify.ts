@@ -3,11 +3,9 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { VerificationCheck, Manifest } from '../../core/records.ts'
 import type { DriverContext, RestoredInstance, UserDefinedCheck } from '../driver.ts'
 import { validateSnapshotFile } from './archive.ts'
-import { compareInventory } from './compare.ts'
-import { encodePath } from './facts.ts'
-import { snapshotFilePath, readJournal, restoredScratchEndpoint, sealScratch } from './scratch.ts'
+import { compareInventory, encodePath } from './facts.ts'
+import { ensureUnsealed, readJournal, restoredScratchEndpoint, sealScratch, snapshotFilePath } from './scratch.ts'
 import { type VaultClient, type VaultSourceContext, withVault } from './server.ts'
-import { ensureUnsealed } from './unseal.ts'
 
 export interface VaultVerifyOptions {
   depth: 'restore' | 'full'

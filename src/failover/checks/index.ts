@@ -1,9 +1,10 @@
 /** Runs the HTTP and SQL checks that test whether the service behind a failover group works for its users. */
+import { get as getPlain } from 'node:http'
+import { get as getSecure } from 'node:https'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { CheckConfig } from '../../config/schema.ts'
-import { HoldfastError } from '../../core/errors.ts'
-import { checkHttp } from './http.ts'
-import { checkSql } from './sql.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { runUserSql } from '../../drivers/postgres-common/assertions.ts'
 
 export interface ProbeOutcome {
   ok: boolean
@@ -72,4 +73,44 @@ function requireConnection(connection: string | undefined, sql: string): string 
 function withoutSecrets(url: string): string {
   const { origin, pathname } = new URL(url)
   return `${origin}${pathname}`
+}
+
+/** Sends one GET request and compares the status code. Redirects are not followed. */
+async function checkHttp({ http, status }: { http: string; status: number }, signal: AbortSignal): Promise<ProbeOutcome> {
+  try {
+    const found = await requestStatus(http, signal)
+    return { ok: found === status, detail: `status ${found}${found === status ? '' : `, wanted ${status}`}` }
+  } catch (error) {
+    return { ok: false, detail: messageOf(error) || (error as NodeJS.ErrnoException).code || 'no connection' }
+  }
+}
+
+// `fetch` is not used, because it reuses connections, and a connection from before the DNS change still leads to the old site.
+function requestStatus(url: string, signal: AbortSignal): Promise<number> {
+  const get = url.startsWith('https:') ? getSecure : getPlain
+  return new Promise((resolve, reject) => {
+    const request = get(url, { agent: false, signal }, (reply) => {
+      resolve(reply.statusCode ?? 0)
+      reply.on('error', () => {})
+      request.destroy()
+    })
+    request.on('error', reject)
+  })
+}
+
+/** Runs the query in a read-only session. The check passes if it returns a single value `true`. */
+async function checkSql({ sql }: { sql: string }, connection: string, signal: AbortSignal, timeoutMs: number): Promise<ProbeOutcome> {
+  try {
+    return evaluateRows(await runUserSql(connection, { sql, signal, timeoutMs, applicationName: 'holdfast check' }))
+  } catch (error) {
+    return { ok: false, detail: messageOf(error) }
+  }
+}
+
+function evaluateRows(rows: unknown[][]): ProbeOutcome {
+  const [row] = rows
+  if (rows.length !== 1 || row?.length !== 1)
+    return { ok: false, detail: `the query returned ${rows.length} rows with ${row?.length ?? 0} columns instead of one boolean` }
+  if (typeof row[0] !== 'boolean') return { ok: false, detail: `the query returned ${JSON.stringify(row[0])} instead of a boolean` }
+  return { ok: row[0], detail: String(row[0]) }
 }

@@ -7,11 +7,11 @@ import type { Command } from '../../process/command.ts'
 import { run } from '../../process/run.ts'
 import { until } from '../../process/wait.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { markArchived, listUnarchivedWal } from './archive-status.ts'
+import { listUnarchivedWal, markArchived } from './archive-status.ts'
 import { type SiteControlData, readSiteControlData, withControlFileDir } from './control-data.ts'
-import { listSitePids, type Site, siteUser, withSite } from './site.ts'
-import { collectSegments, readSegmentBytes } from './wal-files.ts'
-import { parseLsn } from './wal-position.ts'
+import { readTimelineBranchPoint } from './promote.ts'
+import { listSitePids, readPosition, type Site, siteUser, withSite } from './site.ts'
+import { type ArchiveGet, collectSegments, holdsSegment, parseLsn, readSegmentBytes, segmentName, segmentStart } from './wal-files.ts'
 
 /** A file in pg_wal to be archived. */
 export interface WalFileToArchive {
@@ -209,4 +209,42 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
   if (row.paused !== 'not paused')
     throw unhealthy(`its replay is ${row.paused}`, `run select pg_wal_replay_resume() on ${standby.address}:${standby.port}`)
   return { replayedLsn: row.replayed, reached: false, ...(row.received ? { receivedLsn: row.received } : {}) }
+}
+
+/**
+ * The search stops after finding this many archived segments. One is not enough, because pgBackRest archives in parallel and a crash can
+ * leave gaps.
+ */
+const ARCHIVED_SEGMENTS_TO_FIND = 4
+
+/**
+ * Archives the segments that the promoted site received from the failed primary and that are missing from the archive. Without them,
+ * point-in-time recovery cannot cross the failover. The server never archives them, because a standby marks all received segments as
+ * archived.
+ *
+ * @returns The names of the segments, oldest first.
+ */
+export async function archiveInheritedWal(site: Site, archive: { push: ArchivePush; get: ArchiveGet }): Promise<string[]> {
+  const walDir = join(site.dataDir, 'pg_wal')
+  const fork = await readTimelineBranchPoint(site, (await withSite(site, readPosition)).timeline)
+  const bytes = (await readSegmentBytes(walDir)) ?? 0
+  const work = await mkdtemp(join(tmpdir(), 'holdfast-inherited-'))
+  const missing: string[] = []
+  try {
+    let found = 0
+    for (let at = segmentStart(parseLsn(fork.lsn), bytes) - BigInt(bytes); found < ARCHIVED_SEGMENTS_TO_FIND; at -= BigInt(bytes)) {
+      const name = segmentName(fork.timeline, at, bytes)
+      if (at <= 0n || !(await holdsSegment(join(walDir, name), at))) break
+      if (await archive.get(name, join(work, name))) found++
+      else missing.unshift(name)
+    }
+  } finally {
+    await rm(work, { recursive: true, force: true })
+  }
+  for (const name of missing) {
+    const command = archive.push({ name, path: join(walDir, name), pgPath: site.dataDir })
+    await run({ user: siteUser(site), cwd: '/', ...command }, { signal: site.signal, timeoutMs: 120_000 })
+    await markArchived(walDir, name)
+  }
+  return missing
 }

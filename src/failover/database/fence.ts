@@ -5,16 +5,22 @@
  * fails. A failing client write is not accepted as evidence.
  */
 import { rm } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import type { Command } from '../../process/command.ts'
-import { type SiteControlData, isStartBlocked, readSiteControlData } from './control-data.ts'
+import { blockedControlFile, controlFile, isStartBlocked, readSiteControlData, type SiteControlData } from './control-data.ts'
 import { raiseEpoch, runUnderEpoch } from './epoch.ts'
-import { blockStart } from './pin.ts'
 import { removePromotionIntents } from './promote.ts'
-import { countAttachedProcesses, readPidFile, removeSharedMemory, type SharedMemorySegment } from './shared-memory.ts'
-import { sitePsqlEnvironment, listSitePids, type Site } from './site.ts'
-import { killSiteProcesses, type SiteStopResult, stopSite } from './stop.ts'
+import { listSitePids, type Site, sitePsqlEnvironment } from './site.ts'
+import {
+  countAttachedProcesses,
+  killSiteProcesses,
+  readPidFile,
+  removeSharedMemory,
+  type SharedMemorySegment,
+  type SiteStopResult,
+  stopSite,
+} from './stop.ts'
 import { probePort, openConnectionProbes, type ConnectionProbes } from './witnesses.ts'
 
 export interface FenceOptions {
@@ -236,4 +242,27 @@ function uncleanShutdownError(site: Site, control: SiteControlData): HoldfastErr
       next: 'abort the run, then fail over without --planned, which may lose writes',
     },
   )
+}
+
+// The rename and the directory sync are one command, so that both happen under the epoch lock.
+const durableRenameCommand = (from: string, to: string): Command => ({
+  program: 'sh',
+  args: ['-c', 'mv -f "$1" "$2" && sync "$3"', 'holdfast-pin', from, to, dirname(to)],
+})
+
+/**
+ * Renames the control file, so that the cluster cannot start by any means. Idempotent, and reversible with `unblockStart`.
+ * @throws EPOCH_STALE if a newer run owns the site.
+ */
+async function blockStart(site: Site, epoch: number): Promise<void> {
+  if (!(await isStartBlocked(site))) await runUnderEpoch(site, epoch, durableRenameCommand(controlFile(site), blockedControlFile(site)))
+  if (!(await isStartBlocked(site)))
+    throw new HoldfastError('FENCE_UNPROVEN', `Cannot block the start of site ${site.name}: ${controlFile(site)} is still there`, {
+      object: controlFile(site),
+    })
+}
+
+/** Renames the control file back. Requires the site's current epoch. Idempotent. */
+export async function unblockStart(site: Site, epoch: number): Promise<void> {
+  if (await isStartBlocked(site)) await runUnderEpoch(site, epoch, durableRenameCommand(blockedControlFile(site), controlFile(site)))
 }

@@ -3,13 +3,12 @@ import { readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { readSiteControlData } from './control-data.ts'
-import { exists, standbySignalPath } from './kept-copy.ts'
-import { isDataDirReplaced, readOldDataRecord } from './kept-note.ts'
+import { exists, isDataDirReplaced, readOldDataRecord, standbySignalPath } from './kept-copy.ts'
 import { getRebuildPaths } from './rebuild-folders.ts'
 import type { Client } from '../../drivers/postgres-common/connect.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { readPosition, type Site, withSite } from './site.ts'
-import { findBranchLsn, historyFileName, findParentTimeline, parseLsn } from './wal-position.ts'
+import { findBranchLsn, historyFileName, findParentTimeline, parseLsn } from './wal-files.ts'
 
 /** The position on the old primary's timeline at which the sites diverged. WAL after it exists only on the old primary. */
 export interface DivergencePoint {

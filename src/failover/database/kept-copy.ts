@@ -1,18 +1,16 @@
 /** Keeps a copy of a fenced site's data directory during a rebuild, with a record of its divergence point and export status. */
-import { lstat, mkdir, readdir, realpath, rm } from 'node:fs/promises'
-import { join } from 'node:path'
+import { access, lstat, mkdir, readdir, realpath, rm, statfs } from 'node:fs/promises'
+import { dirname, join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { processesIn, stopProcessesIn } from '../../process/in-folder.ts'
 import { run } from '../../process/run.ts'
-import { renameDurably } from '../../storage/durable.ts'
+import { readJson, renameDurably, writeDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { readSiteControlData } from './control-data.ts'
-import { requireFreeSpace } from './disk-space.ts'
 import type { DivergencePoint } from './fork.ts'
-import { type OldDataRecord, readOldDataRecord, writeOldDataRecord } from './kept-note.ts'
-import { clearRebuildProgress, getRebuildPaths, type RebuildPaths } from './rebuild-folders.ts'
-import { readPidFile, removeSharedMemory } from './shared-memory.ts'
+import { clearRebuildProgress, getRebuildPaths, readRebuildProgress, type RebuildPaths } from './rebuild-folders.ts'
 import { type Site, siteUser } from './site.ts'
+import { readPidFile, removeSharedMemory } from './stop.ts'
 
 /**
  * Copies the data directory unless a copy for this divergence point exists. Returns the path of the copy.
@@ -156,4 +154,53 @@ async function requireUntouchedOldData(site: Site, folders: RebuildPaths, fork: 
 async function measureDirectoryBytes(folder: string): Promise<number> {
   const { stdout } = await run({ program: 'du', args: ['-skL', folder] })
   return Number.parseInt(stdout, 10) * 1024
+}
+
+/** Throws SPACE_SHORT if the parent directory of `dataDir` has less than `needed` bytes free. */
+export async function requireFreeSpace(dataDir: string, needed: number, what: string): Promise<void> {
+  const folder = dirname(dataDir)
+  const disk = await statfs(folder)
+  const free = disk.bavail * disk.bsize
+  if (free >= needed) return
+  const mb = (bytes: number) => `${Math.ceil(bytes / 1024 / 1024)} MB`
+  throw new HoldfastError('SPACE_SHORT', `${what} needs ${mb(needed)}, but ${folder} has only ${mb(free)} free`, {
+    object: folder,
+    details: { needed, free },
+    next: `free ${mb(needed - free)} in ${folder}`,
+  })
+}
+
+/** The record that is stored next to the copy. It survives an interrupted failback. */
+export interface OldDataRecord extends DivergencePoint {
+  /** True if all lost writes were exported, so that the copy can be deleted once the site is streaming. */
+  exported?: boolean
+}
+
+/** Placeholder for a copy whose divergence point is unknown. */
+const UNKNOWN_DIVERGENCE: DivergencePoint = { timeline: 0, lsn: 'unknown' }
+
+export const isDivergenceKnown = (fork: DivergencePoint): boolean => fork.timeline !== UNKNOWN_DIVERGENCE.timeline
+
+export async function readOldDataRecord(folders: RebuildPaths): Promise<OldDataRecord | undefined> {
+  return readJson<OldDataRecord>(folders.keptNote)
+}
+
+export async function writeOldDataRecord(
+  folders: RebuildPaths,
+  fork: DivergencePoint = UNKNOWN_DIVERGENCE,
+  exported = false,
+): Promise<void> {
+  const note: OldDataRecord = { timeline: fork.timeline, lsn: fork.lsn, ...(exported && { exported }) }
+  await writeDurably(folders.keptNote, JSON.stringify(note))
+}
+
+/**
+ * Returns true if a rebuild has emptied the data directory or put a standby there. The divergence point must then be read from the record.
+ * Before that, the record may belong to an earlier failback.
+ */
+export async function isDataDirReplaced(folders: RebuildPaths): Promise<boolean> {
+  const placed = await access(join(folders.data, 'standby.signal')).then(() => true, ifMissing(false))
+  if (placed) return true
+  const content = await readdir(folders.data).catch(ifMissing<string[]>([]))
+  return content.length === 0 && (await readRebuildProgress(folders)) !== undefined
 }

@@ -12,7 +12,7 @@ import { ifMissing } from '../../storage/missing.ts'
 import { writeCanary } from './canary.ts'
 import { epochFolder, raiseEpoch, readEpochFolderFile, runUnderEpoch, writeEpochFolderFile } from './epoch.ts'
 import { sitePsqlEnvironment, listSitePids, readPosition, type Site, withSite } from './site.ts'
-import { historyFileName, findParentTimeline, parseLsn } from './wal-position.ts'
+import { historyFileName, findParentTimeline, parseLsn } from './wal-files.ts'
 
 export interface PromoteOptions {
   epoch: number

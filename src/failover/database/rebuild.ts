@@ -8,8 +8,7 @@ import { raiseEpoch, runUnderEpoch } from './epoch.ts'
 import { exists, hasOldDataCopy } from './kept-copy.ts'
 import type { DivergencePoint } from './fork.ts'
 import { clearRebuildProgress, type RebuildPaths, getRebuildPaths, type RebuildProgress, readRebuildProgress } from './rebuild-folders.ts'
-import { isStandby, startStandby } from './standby.ts'
-import { configureStandby } from './standby-config.ts'
+import { configureStandby, isStandby, startStandby } from './standby.ts'
 import type { Site } from './site.ts'
 
 export interface RebuildResult {

@@ -3,13 +3,11 @@ import { mkdir, readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { formatConnection } from '../../drivers/postgres-common/connect.ts'
-import { changeOwner } from '../../drivers/postgres-common/folder.ts'
+import { changeOwner } from '../../drivers/postgres-common/instance.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
-import { requireFreeSpace } from './disk-space.ts'
+import { hasOldDataCopy, removeFolder, requireFreeSpace, writeOldDataRecord } from './kept-copy.ts'
 import { runUnderEpoch } from './epoch.ts'
-import { hasOldDataCopy, removeFolder } from './kept-copy.ts'
-import { writeOldDataRecord } from './kept-note.ts'
 import { markRebuildCopied, markRebuildBegun, type RebuildPaths } from './rebuild-folders.ts'
 import {
   findConfigSource,
@@ -22,7 +20,7 @@ import {
 } from './rebuild.ts'
 import { checkpointPrimary } from './rewind.ts'
 import { listSitePids, type Site, siteUser, withSite } from './site.ts'
-import { awaitSlotFree, ensureSlot } from './slots.ts'
+import { awaitSlotFree, ensureSlot } from './replication.ts'
 
 export interface RecloneRequest extends RebuildRequest {
   onProgress?: (phase: string) => void

@@ -7,20 +7,19 @@
 import { appendFile, readdir, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError, messageOf } from '../../core/errors.ts'
-import { formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
+import { type Client, formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
 import { run } from '../../process/run.ts'
 import { renameDurably } from '../../storage/durable.ts'
 import { ifMissing } from '../../storage/missing.ts'
 import { readSiteControlData } from './control-data.ts'
 import { runUnderEpoch } from './epoch.ts'
 import type { DivergencePoint } from './fork.ts'
-import { listMissingRewindGrants } from './grants.ts'
 import { copyDataDirectory, ensureOldDataCopy, removeFolder } from './kept-copy.ts'
 import { markRebuildCopied, makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './rebuild-folders.ts'
 import { finishRebuild, ensurePlaceholderDir, claimSite, type RebuildResult, resumeRebuild } from './rebuild.ts'
-import { ensureSlot } from './slots.ts'
+import { ensureSlot } from './replication.ts'
 import { siteConnectionString, readPosition, type Site, siteUser, withSite } from './site.ts'
-import { parseLsn } from './wal-position.ts'
+import { parseLsn } from './wal-files.ts'
 
 export interface RewindRequest {
   /** The site to rewind. It must be fenced. */
@@ -208,4 +207,27 @@ function throwAsRewindFailure(cause: unknown): never {
     cause,
     details: (cause as HoldfastError).details,
   })
+}
+
+/** The functions that pg_rewind calls on the source server. */
+const REWIND_FUNCTIONS = [
+  'pg_ls_dir(text, boolean, boolean)',
+  'pg_stat_file(text, boolean)',
+  'pg_read_binary_file(text)',
+  'pg_read_binary_file(text, bigint, bigint, boolean)',
+]
+
+const MISSING_GRANTS_SQL = `select f.name from unnest($2::text[]) as f(name)
+  where not has_function_privilege($1::name, ('pg_catalog.' || f.name)::regprocedure, 'execute')`
+
+/**
+ * Returns the GRANT statements that `role` (default: the current user) still needs for pg_rewind. The list is empty for a superuser.
+ *
+ * Function grants are per database. A superuser must run the statements in the session's database, and pg_rewind must connect to that
+ * database.
+ */
+export async function listMissingRewindGrants(client: Client, role?: string): Promise<string[]> {
+  const name = role ?? ((await client.query<{ name: string }>('select current_user as name')).rows[0]?.name as string)
+  const { rows } = await client.query<{ name: string }>(MISSING_GRANTS_SQL, [name, REWIND_FUNCTIONS])
+  return rows.map((row) => `grant execute on function pg_catalog.${row.name} to ${client.escapeIdentifier(name)};`)
 }

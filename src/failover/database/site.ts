@@ -2,7 +2,7 @@
 import type { FailoverGroupConfig, SiteConfig } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
 import { type Client, formatConnection, withClient } from '../../drivers/postgres-common/connect.ts'
-import { resolvePostgresUser } from '../../drivers/postgres-common/folder.ts'
+import { resolvePostgresUser } from '../../drivers/postgres-common/instance.ts'
 import { findBinDir, readDataDirVersion, type WithPrograms } from '../../drivers/postgres-common/programs.ts'
 import { psqlEnvironment } from '../../drivers/postgres-common/session.ts'
 import { processesIn } from '../../process/in-folder.ts'

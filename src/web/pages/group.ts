@@ -1,15 +1,14 @@
 /** Renders the page of a failover group: its readiness, and the forms for failover and failback. */
 import { html } from 'ghtml'
-import { formatLocalTime } from '../../core/readable.ts'
-import { runName } from '../../runs/name.ts'
+import { formatLocalTime } from '../../core/duration.ts'
+import { runName } from '../../runs/outcome.ts'
 import { type GroupOverview, isGroupReady, getCurrentSites } from '../../state/groups.ts'
 import type { Health } from '../../state/health.ts'
 import type { Overview } from '../../state/overview.ts'
 import { getEventsUrl } from '../events.ts'
 import { runPagePath } from '../paths.ts'
 import { type FormContext, radioGroup, inputField, startForm, checkbox } from './forms.ts'
-import { renderPage } from './frame.ts'
-import { figureList, runTable } from './parts.ts'
+import { figureList, renderPage, runTable } from './parts.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are well, and nothing is lost'],

@@ -1,16 +1,15 @@
 /** Renders the start page: the health of all sources and failover groups, pending decisions and recent runs. */
 import { html } from 'ghtml'
-import { runName } from '../../runs/name.ts'
+import { runName } from '../../runs/outcome.ts'
 import type { GroupOverview, WaitingRun } from '../../state/groups.ts'
 import { formatHealthHeadline, sortByHealth } from '../../state/health.ts'
 import type { Overview, SourceOverview } from '../../state/overview.ts'
 import { getEventsUrl } from '../events.ts'
 import { runPagePath } from '../paths.ts'
 import type { FormContext } from './forms.ts'
-import { renderPage } from './frame.ts'
+import { dayStrip, HEALTH_LABELS, healthBadge, renderPage, runTable } from './parts.ts'
 import { failingChecks, groupBadge, groupFigures, getReadinessLabel } from './group.ts'
-import { healthBadge, dayStrip, HEALTH_LABELS, runTable } from './parts.ts'
-import { renderReasons, sourceFigures } from './source-parts.ts'
+import { renderReasons, sourceFigures } from './source.ts'
 
 const MAX_RUNS_SHOWN = 20
 

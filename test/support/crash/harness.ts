@@ -8,7 +8,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { WorkflowHandle } from '@temporalio/client'
-import { type Daemon, startDaemon } from '../../../src/process/daemon.ts'
+import { type Daemon, startDaemon } from '../../../src/process/run.ts'
 import { until } from '../../../src/process/wait.ts'
 import { CRASH_ENV, type CrashPlan, type CrashTime, encodePlan, filesOf } from './plan.ts'
 

@@ -1,5 +1,5 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import { canonicalBytes } from '../../../src/catalog/canonical.ts'
+import { canonicalBytes } from '../../../src/catalog/signing.ts'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import type { NewAuditRecord } from '../../../src/catalog/evidence.ts'
 import { auditLogPrefix, numberedKey } from '../../../src/catalog/keys.ts'

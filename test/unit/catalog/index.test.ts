@@ -1,5 +1,5 @@
 import { beforeAll, beforeEach, describe, expect, it } from 'vitest'
-import { canonicalBytes } from '../../../src/catalog/canonical.ts'
+import { canonicalBytes } from '../../../src/catalog/signing.ts'
 import { type Catalog, createCatalog } from '../../../src/catalog/catalog.ts'
 import { indexPrefix, manifestKey } from '../../../src/catalog/keys.ts'
 import { createListingCache, type ListingCache } from '../../../src/catalog/survey.ts'

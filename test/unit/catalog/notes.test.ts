@@ -1,5 +1,5 @@
 import { beforeEach, describe, expect, it } from 'vitest'
-import { blake3Hex } from '../../../src/catalog/canonical.ts'
+import { blake3Hex } from '../../../src/catalog/signing.ts'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { readGeneration, writeGeneration } from '../../../src/catalog/generations.ts'
 import { holdsPrefix, manifestKey, verificationsPrefix } from '../../../src/catalog/keys.ts'

@@ -1,8 +1,7 @@
 import { beforeEach, expect, it } from 'vitest'
 import type { Catalog } from '../../../src/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../src/catalog/keys.ts'
-import { writeStagedBackup } from '../../../src/catalog/staged.ts'
-import type { StagedBackup } from '../../../src/catalog/staged.ts'
+import { type StagedBackup, writeStagedBackup } from '../../../src/catalog/reserve.ts'
 import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory.ts'
 import { catalogOn, keysIn, manifestOf, proofOf, putArtifact } from '../../support/catalog.ts'
 

@@ -4,7 +4,7 @@ import { createPointSelectionActivities } from '../../../activities/find-point.t
 import { createPublishActivities } from '../../../activities/publish.ts'
 import { createRetentionActivities } from '../../../activities/retention.ts'
 import type { Services } from '../../../activities/services.ts'
-import { type StagedBackup, writeStagedBackup } from '../../../src/catalog/staged.ts'
+import { type StagedBackup, writeStagedBackup } from '../../../src/catalog/reserve.ts'
 import { logicalSource } from '../../../src/config/schema.ts'
 import type { PointKind } from '../../../src/core/ids.ts'
 import { computeSourceStatus } from '../../../src/state/source-status.ts'

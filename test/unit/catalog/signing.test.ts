@@ -1,6 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { canonicalBytes } from '../../../src/catalog/canonical.ts'
-import { createSigner, createVerifier, generateSigningKey, derivePublicKey } from '../../../src/catalog/signing.ts'
+import { canonicalBytes, createSigner, createVerifier, derivePublicKey, generateSigningKey } from '../../../src/catalog/signing.ts'
 import { signer, SIGNING, stranger, verifier } from '../../support/catalog.ts'
 
 const record = { type: 'thing', b: [1, 2.5, { z: null, a: 'ü "quoted" \n' }], a: true }

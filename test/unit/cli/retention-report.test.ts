@@ -1,6 +1,6 @@
 /** What `holdfast prune` says of a log: what goes, what stays and why. */
 import { expect, it } from 'vitest'
-import { formatRetentionReport } from '../../../src/cli/retention-report.ts'
+import { formatRetentionReport } from '../../../src/cli/commands/backup.ts'
 import type { RetentionReport } from '../../../src/contract/results.ts'
 
 const LOG = { archive: 'pages-1', keep: '30d', segments: 0, bytes: 0 }

@@ -1,6 +1,5 @@
 import { expect, it } from 'vitest'
-import { parseCalendar } from '../../../src/core/calendar.ts'
-import { findLastDueTime } from '../../../src/core/last-due.ts'
+import { findLastDueTime, parseCalendar } from '../../../src/core/calendar.ts'
 
 // A Wednesday.
 const NOW = '2026-03-11T10:20:30Z'

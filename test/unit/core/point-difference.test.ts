@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { formatPointDifference } from '../../../src/cli/point-difference.ts'
+import { formatPointDifference } from '../../../src/cli/commands/diff.ts'
 import { diffManifests } from '../../../src/core/point-difference.ts'
 import type { Artifact, Manifest } from '../../../src/core/records.ts'
 

@@ -1,5 +1,5 @@
 import { expect, it } from 'vitest'
-import { formatBytes, formatDuration } from '../../../src/core/readable.ts'
+import { formatBytes, formatDuration } from '../../../src/core/duration.ts'
 
 it.each([
   [0, '0 s'],

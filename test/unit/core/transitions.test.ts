@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { selectPointsToReplicate } from '../../../src/core/copies.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/transitions.ts'
+import { findArchiveClass, planTransitions, type Transition } from '../../../src/core/storage-classes.ts'
 import { NONE, NOW, point, proved } from '../../support/retention.ts'
 
 const WEEKLY: Transition[] = [

@@ -1,6 +1,6 @@
 import { describe, expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { createTarReader } from '../../../src/drivers/postgres-basebackup/tar-reader.ts'
+import { createTarReader } from '../../../src/drivers/postgres-basebackup/backup-manifest.ts'
 import { planWalPruning } from '../../../src/drivers/postgres-basebackup/old-log.ts'
 
 const BLOCK = 512

@@ -1,7 +1,7 @@
 import type { ListObjectVersionsCommand } from '@aws-sdk/client-s3'
 import { expect, it } from 'vitest'
 import type { BucketClient } from '../../../src/drivers/bucket/client.ts'
-import { groupVersionsByKey, listVersions } from '../../../src/drivers/bucket/version-listing.ts'
+import { groupVersionsByKey, listVersions } from '../../../src/drivers/bucket/listing.ts'
 
 const version = (Key: string, VersionId: string, second: number) => ({ Key, VersionId, LastModified: new Date(second * 1000) })
 

@@ -1,10 +1,9 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import type { StreamConfig } from '../../../src/drivers/nats/answers.ts'
-import { configDigest } from '../../../src/drivers/nats/facts.ts'
+import { isOlder, type StreamConfig } from '../../../src/drivers/nats/jetstream.ts'
+import { configDigest, createRanges, isInRanges } from '../../../src/drivers/nats/facts.ts'
 import { withResumeSequences } from '../../../src/drivers/nats/origins.ts'
-import { doSubjectsOverlap } from '../../../src/drivers/nats/overlap.ts'
-import { createRanges, isInRanges } from '../../../src/drivers/nats/ranges.ts'
+import { doSubjectsOverlap } from '../../../src/drivers/nats/live.ts'
 import { natsSource } from '../../../src/drivers/nats/config.ts'
 import {
   describeStreamKind,
@@ -13,7 +12,6 @@ import {
   sortOriginsFirst,
   selectStreams,
 } from '../../../src/drivers/nats/select.ts'
-import { isOlder } from '../../../src/drivers/nats/versions.ts'
 
 const config = (name: string, more: Partial<StreamConfig> = {}): StreamConfig => ({
   name,

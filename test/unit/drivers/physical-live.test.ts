@@ -2,7 +2,7 @@
 import { expect, it } from 'vitest'
 import { physicalSource } from '../../../src/config/schema.ts'
 import { createPostgresPhysical } from '../../../src/drivers/postgres-physical/index.ts'
-import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/live-settings.ts'
+import { buildStrictRestoreCommand, stripRecoverySettings } from '../../../src/drivers/postgres-physical/live-ending.ts'
 import { run } from '../../../src/process/run.ts'
 
 const config = (more: object) =>

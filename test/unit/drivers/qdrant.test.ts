@@ -1,11 +1,9 @@
 import { describe, expect, it } from 'vitest'
-import { createUnorderedDigest } from '../../../src/drivers/common/unordered-digest.ts'
-import { canonicalJson, parseJson, normalizePoint } from '../../../src/drivers/qdrant/canonical.ts'
+import { createUnorderedDigest } from '../../../src/drivers/common/file-digest.ts'
+import { canonicalJson, isNear, normalizePoint, parseJson, scrollPoints } from '../../../src/drivers/qdrant/scroll.ts'
 import { selectCollections } from '../../../src/drivers/qdrant/collections.ts'
-import { isNear } from '../../../src/drivers/qdrant/sample.ts'
-import { scrollPoints } from '../../../src/drivers/qdrant/scroll.ts'
 import type { QdrantServer } from '../../../src/drivers/qdrant/server.ts'
-import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/versions.ts'
+import { requireCompatibleVersion, requireSameOrNewerVersion } from '../../../src/drivers/qdrant/fill.ts'
 import type { Manifest } from '../../../src/core/records.ts'
 
 describe('a point as text', () => {

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import type { Manifest } from '../../../src/core/records.ts'
-import { describeOpenRuns } from '../../../src/drivers/temporal/recreate.ts'
+import { describeOpenRuns } from '../../../src/drivers/temporal/restore.ts'
 
 const manifestWith = (inventory: object) => ({ source: 'shop', id: 'x', inventory, consistency: { bundles: {} } }) as unknown as Manifest
 

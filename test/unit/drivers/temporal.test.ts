@@ -5,8 +5,8 @@ import { Writer } from 'protobufjs'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { inspectHistory, getRunStatus } from '../../../src/drivers/temporal/history.ts'
 import { mapOrdered } from '../../../src/drivers/common/in-order.ts'
-import { EventType, History } from '../../../src/temporal/messages.ts'
-import { readBundle } from '../../../src/drivers/temporal/read-bundle.ts'
+import { EventType, History } from '../../../src/temporal/namespace-session.ts'
+import { readBundle } from '../../../src/drivers/temporal/bundles.ts'
 
 async function* from<T>(items: T[], onEnd = () => {}): AsyncGenerator<T> {
   try {

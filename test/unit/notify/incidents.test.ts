@@ -1,10 +1,8 @@
 import { describe, expect, it } from 'vitest'
 import type { GroupOverview } from '../../../src/state/groups.ts'
-import { groupIncidents } from '../../../src/notify/groups.ts'
+import { groupIncidents, healthIncidents, runIncidents } from '../../../src/notify/incident.ts'
 import { planNotifications } from '../../../src/notify/look.ts'
-import { failedRuns } from '../../../src/state/failed-runs.ts'
-import { runIncidents } from '../../../src/notify/runs.ts'
-import { healthIncidents } from '../../../src/notify/health.ts'
+import { failedRuns } from '../../../src/state/overview.ts'
 import { AT, CHANNELS, configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 
 const config = configOf(CHANNELS)

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { planPings } from '../../../src/notify/pings.ts'
+import { planPings } from '../../../src/notify/look.ts'
 import type { RunListing } from '../../../src/state/overview.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from './support.ts'
 

@@ -5,8 +5,14 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Readable } from 'node:stream'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { unwrapFileKey, buildAgeHeader, findHeaderLength, readAgeHeader } from '../../../src/pipeline/age-header.ts'
-import { readAgeIdentities, decodeRecipient } from '../../../src/pipeline/age-keys.ts'
+import {
+  buildAgeHeader,
+  decodeRecipient,
+  findHeaderLength,
+  readAgeHeader,
+  readAgeIdentities,
+  unwrapFileKey,
+} from '../../../src/pipeline/age-header.ts'
 import { run } from '../../../src/process/run.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
 import { type Identity, makeIdentity } from '../../support/age.ts'

@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Worker } from 'node:worker_threads'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
-import { startDaemon } from '../../../src/process/daemon.ts'
+import { startDaemon } from '../../../src/process/run.ts'
 import { command, ends, processesWith, shell, sleeps, uniqueSleep } from './helpers.ts'
 
 let dir: string

@@ -16,7 +16,7 @@ import { createCluster, postgresCommand } from '../../../scripts/toolbox/postgre
 import { installPinned } from '../../../scripts/toolbox/ready.ts'
 import type { PinnedOrigins } from '../../../scripts/toolbox/ready-programs.ts'
 import { startTemporal } from '../../../scripts/toolbox/temporal.ts'
-import { isGroupAlive } from '../../../src/process/group.ts'
+import { isGroupAlive } from '../../../src/process/launch.ts'
 import { run } from '../../../src/process/run.ts'
 
 let folder: string

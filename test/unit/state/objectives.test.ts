@@ -1,14 +1,14 @@
 import { describe, expect, it } from 'vitest'
 import { formatObjectives } from '../../../src/cli/status-lines.ts'
 import type { PointSummary } from '../../../src/core/records.ts'
-import { healthIncidents } from '../../../src/notify/health.ts'
+import { healthIncidents } from '../../../src/notify/incident.ts'
 import {
   type ObservedWindows,
   describeMissedObjective,
   missesRpo,
   missesRto,
   computeObjectiveStatus,
-} from '../../../src/state/objectives.ts'
+} from '../../../src/state/source-status.ts'
 import { buildSourceFacts } from '../../../src/state/overview.ts'
 import { configOf, overviewOf as stateOf } from '../notify/support.ts'
 

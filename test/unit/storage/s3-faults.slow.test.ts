@@ -3,11 +3,10 @@ import { randomBytes } from 'node:crypto'
 import { ListObjectVersionsCommand, PutObjectRetentionCommand, S3Client } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type S3Server, startS3 } from '../../../scripts/toolbox/s3.ts'
-import { computeCrc32 } from '../../../src/storage/crc.ts'
+import { computeCrc32, readObject, type Store } from '../../../src/storage/store.ts'
 import { createRetryingStore } from '../../../src/storage/retrying.ts'
 import { createS3Store } from '../../../src/storage/s3.ts'
 import type { S3Options } from '../../../src/storage/s3-client.ts'
-import { readObject, type Store } from '../../../src/storage/store.ts'
 import { type FlakyProxy, startFlakyProxy } from '../../support/flaky-proxy.ts'
 
 const MiB = 1024 * 1024

@@ -2,8 +2,7 @@
 import { expect, it } from 'vitest'
 import { HoldfastError } from '../../../src/core/errors.ts'
 import { createMemoryStore } from '../../../src/storage/memory.ts'
-import { readWalWithFallback } from '../../../src/wal/elsewhere.ts'
-import type { FetchableWalArchive } from '../../../src/wal/fetch.ts'
+import { type FetchableWalArchive, readWalWithFallback } from '../../../src/wal/fetch.ts'
 import { verifier } from '../../support/catalog.ts'
 
 const place = (copyIn?: string): FetchableWalArchive => ({

@@ -10,7 +10,7 @@ import { pushWal } from '../../../src/wal/push.ts'
 import { type ArchiveUnderTest, createArchive, MIB, segmentBytes } from '../../support/archive.ts'
 import { keysIn, stranger } from '../../support/catalog.ts'
 import { listWalFiles } from '../../../src/wal/contents.ts'
-import { deleteWalFiles } from '../../../src/wal/remove.ts'
+import { deleteWalFiles } from '../../../src/wal/before.ts'
 
 const NAME = '000000010000000000000003'
 const PLACE = `holdfast/wal/v1/shop/00000001/${NAME}/`

@@ -5,7 +5,7 @@ import type { Store } from '../../../src/storage/store.ts'
 import { listWalFiles } from '../../../src/wal/contents.ts'
 import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
 import { pushWal } from '../../../src/wal/push.ts'
-import { deleteUnrecordedWal, deleteWalFiles } from '../../../src/wal/remove.ts'
+import { deleteUnrecordedWal, deleteWalFiles } from '../../../src/wal/before.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 import { keysIn } from '../../support/catalog.ts'
 

@@ -5,7 +5,7 @@ import { createMemoryStore, type MemoryStore } from '../../../src/storage/memory
 import { readObject, type Store } from '../../../src/storage/store.ts'
 import { parseWalName, walRecordKey } from '../../../src/wal/names.ts'
 import { pushWal } from '../../../src/wal/push.ts'
-import { findDamagedRecords } from '../../../src/wal/unreadable.ts'
+import { findDamagedRecords } from '../../../src/wal/contents.ts'
 import { type ArchiveUnderTest, createArchive } from '../../support/archive.ts'
 
 const NAMES = ['1-10.wal', '11-20.wal', '21-30.wal']

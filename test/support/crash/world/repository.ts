@@ -9,7 +9,7 @@ import {
 } from '../../../../src/catalog/keys.ts'
 import { messageOf } from '../../../../src/core/errors.ts'
 import type { Manifest, PointSummary } from '../../../../src/core/records.ts'
-import { readAndDiscardArtifact } from '../../../../src/pipeline/read-back.ts'
+import { readAndDiscardArtifact } from '../../../../src/pipeline/read.ts'
 import type { Store } from '../../../../src/storage/store.ts'
 import type { Lane } from '../stage.ts'
 

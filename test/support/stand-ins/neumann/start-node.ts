@@ -1,7 +1,7 @@
 /** One node of the stand-in for Neumann as a process that can be stopped, killed and started again. */
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { type Daemon, startDaemon } from '../../../../src/process/daemon.ts'
+import { type Daemon, startDaemon } from '../../../../src/process/run.ts'
 import { until } from '../../../../src/process/wait.ts'
 import type { Fault } from './faults.ts'
 
